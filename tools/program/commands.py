@@ -10,7 +10,7 @@ from .extensions import BUNDLE_ADVICE, TOOLS, code_of
 
 BUNDLED_COMMANDS = (
     "backup", "bundle", "convert", "import-minio", "nodes", "restore", "restore-backup", "run",
-    "server", "status", "users", "verify",
+    "server", "status", "usage", "users", "verify",
 )  # fmt: skip
 
 

@@ -18,6 +18,7 @@ from ...program.options import minio_credentials, read_option
 from ...server.signing import sign_request
 
 TIMEOUT_SECONDS = 30.0
+COUNT_SECONDS = 600.0  # a count is silent while it sorts a huge directory
 MAX_RESPONSE_BYTES = 64 * 2**20
 LOCAL_ADDRESSES = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}  # for wildcard addresses
 USERS_PATH = "/_zs3/users"
@@ -147,11 +148,31 @@ class AdminClient:
         target = f"{USERS_PATH}?{urlencode(query, quote_via=quote)}" if query else USERS_PATH
         return self._call(method, target, json.dumps(fields).encode() if fields else b"")
 
+    def usage(self, bucket: str, prefix: str) -> Iterator[dict[str, Any]]:
+        """Have the server count a folder, and yield its messages. Raises ServerError."""
+        query = urlencode({"zs3-usage": "", "prefix": prefix, "forecast": "true"}, quote_via=quote)
+        target = f"/{bucket}?{query}"
+        with self._explained(COUNT_SECONDS), contextlib.closing(self._connection()) as server:
+            server.timeout = COUNT_SECONDS
+            response = self._request(server, "GET", target, b"")
+            if response.status != 200:
+                body = response.read(MAX_RESPONSE_BYTES)
+                if b"<Code>NoSuchBucket</Code>" in body:
+                    raise Rejected(f"{self.url} has no bucket {bucket}.")
+                if response.status == 501 and b"zs3-usage" in body:
+                    raise Rejected(f"{self.url} can't count. It needs the full server of zs3 3.0.")
+                raise self._explain(target, response.status, body)
+            while line := response.readline(MAX_RESPONSE_BYTES):
+                yield self._parse(line)
+
     def _call(self, method: str, target: str, content: bytes = b"") -> dict[str, Any]:
         status, body = self._send(method, target, content)
         if status != 200:
             error = self._explain(target, status, body)
             raise Rejected(*error.args) if 400 <= status < 500 else error
+        return self._parse(body)
+
+    def _parse(self, body: bytes) -> dict[str, Any]:
         with contextlib.suppress(ValueError, RecursionError):  # not JSON
             document = json.loads(body)
             if isinstance(document, dict):
@@ -160,13 +181,19 @@ class AdminClient:
 
     def _send(self, method: str, target: str, content: bytes) -> tuple[int, bytes]:
         """Send a signed request, and return the response's status and body."""
-        try:
+        with self._explained(TIMEOUT_SECONDS):
             if self._kept:
                 with contextlib.suppress(ConnectionError, ssl.SSLEOFError):  # it was idle too long
                     return self._exchange(self._kept, method, target, content)
                 self._kept.close()  # its next request connects again
             with contextlib.closing(self._connection()) as server:
                 return self._exchange(server, method, target, content)
+
+    @contextlib.contextmanager
+    def _explained(self, timeout: float) -> Iterator[None]:
+        """Turn the failure of a connection into a ServerError."""
+        try:
+            yield
         except ssl.SSLCertVerificationError as error:
             raise ServerError(
                 f"The certificate of {self.url} is not trusted: {error.verify_message}. Renew the"
@@ -174,7 +201,7 @@ class AdminClient:
             ) from None
         except TimeoutError:
             raise ServerError(
-                f"{self.url} did not respond within {TIMEOUT_SECONDS:.0f} seconds. Check the"
+                f"{self.url} did not respond within {timeout:.0f} seconds. Check the"
                 " network, the server's log, and whether its disk hangs."
             ) from None
         except (OSError, http.client.HTTPException, UnicodeError) as error:
@@ -194,6 +221,12 @@ class AdminClient:
     def _exchange(
         self, server: http.client.HTTPConnection, method: str, target: str, content: bytes
     ) -> tuple[int, bytes]:
+        response = self._request(server, method, target, content)
+        return response.status, response.read(MAX_RESPONSE_BYTES)
+
+    def _request(
+        self, server: http.client.HTTPConnection, method: str, target: str, content: bytes
+    ) -> http.client.HTTPResponse:
         """Send a request on a connection, with a Signature Version 4."""
         path, _, query = target.partition("?")
         headers = {"host": self.address.encode("idna").decode()}
@@ -201,8 +234,7 @@ class AdminClient:
             method, path, query, headers, self._admin, zs3.REGION, zs3.sha256_hex(content)
         )
         server.request(method, target, content or None, signed)
-        response = server.getresponse()
-        return response.status, response.read(MAX_RESPONSE_BYTES)
+        return server.getresponse()
 
     def _explain(self, target: str, status: int, body: bytes) -> ServerError:
         """Return the error for a response that is not 200."""

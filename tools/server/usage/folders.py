@@ -114,6 +114,7 @@ class Counting:
         usage = {"bucket": request.bucket, "prefix": tally.prefix, **tally.folders()}
         if self._forecast:
             usage["forecast"] = tally.forecast(request.settings.now())
+            usage["forecast"]["noncurrent_rule"] = self._forecast.expires_versions(tally.prefix)
         yield {"usage": usage}
 
 

@@ -57,6 +57,16 @@ class Forecast:
             if rule.days or rule.date < math.inf
         )
 
+    def expires_versions(self, prefix: str) -> bool:
+        """Return whether a lifecycle rule for noncurrent versions covers all of a prefix."""
+        return any(
+            prefix.startswith(rule.prefix)
+            and not rule.tags
+            and (rule.above, rule.below) == (-1, math.inf)
+            for rule in rules_of(self._bucket)
+            if rule.noncurrent_days
+        )
+
     def locked_until(self, info: ObjectInfo) -> float:
         """Return until when an extension, such as Object Lock, protects a version, or 0."""
         steps = self._request.steps.get(RETAINED, ())

@@ -9,7 +9,7 @@ import pytest
 
 from support.servers import ACL, single_server, wait_until, without_tracebacks
 from support.signatures import ADMIN, basic_authorization
-from support.usage import figures, folder_usage
+from support.usage import figures, folder_usage, set_rules
 from support.versions import id_of, set_versioning
 
 KEYS = (
@@ -166,9 +166,7 @@ def test_every_report_has_the_figures_of_the_model(server, seed):
         for prefix in PREFIXES:
             history.check_folders(prefix)
         # A rule that expires objects makes a forecast read the metadata of each object.
-        rule = "<Status>Enabled</Status><Filter/><Expiration><Days>9</Days></Expiration>"
-        document = f"<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>"
-        s3.on_bucket("PUT", "lifecycle", document.encode()).ok()
+        set_rules(s3, "<Filter/><Expiration><Days>9</Days></Expiration>")
         for prefix in PREFIXES:
             history.check_folders(prefix, forecast="true")
         wait_until(lambda: from_status(s3) == history.below(""))

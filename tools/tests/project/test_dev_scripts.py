@@ -16,6 +16,7 @@ COMMANDS = {
     "benchmarking/eviction.py --objects=1000": r"Evicted [1-9]",
     "benchmarking/growth.py --of keys --all": r"\| 3 \| 200 keys \| HeadObject .*\d",
     "benchmarking/many_objects.py --objects=1000": r"1,000 in one folder.*\d",
+    "benchmarking/usage.py --objects=1000 --rounds=1": r"1,000 in one folder.*\d",
     "chaos.py contention --seeds=1 --seconds=4 --nodes=3 --faults=kill": "no violation",
     "chaos.py gc-race --times=50": "no violation",
 }

@@ -3,6 +3,7 @@
 import contextlib
 import json
 
+from support.checksums import md5_base64
 from support.servers import wait_until
 
 EXACT_SECONDS = 30  # a scrape does not wait for a slow machine, but the periodic count takes longer
@@ -47,3 +48,17 @@ def figures(current=(), noncurrent=(), uploads=()):
         "uploads": len(uploads),
         "upload_bytes": sum(uploads),
     }
+
+
+def set_rules(s3, *rules):
+    """Give a bucket enabled lifecycle rules with these elements."""
+    text = "".join(f"<Rule><Status>Enabled</Status>{rule}</Rule>" for rule in rules)
+    document = f"<LifecycleConfiguration>{text}</LifecycleConfiguration>".encode()
+    s3.on_bucket("PUT", "lifecycle", document, {"content-md5": md5_base64(document)}).ok()
+
+
+def noncurrent_days(days, newer=0):
+    """Return the action of a lifecycle rule that expires noncurrent versions."""
+    kept = f"<NewerNoncurrentVersions>{newer}</NewerNoncurrentVersions>" if newer else ""
+    text = f"<NoncurrentDays>{days}</NoncurrentDays>{kept}"
+    return f"<NoncurrentVersionExpiration>{text}</NoncurrentVersionExpiration>"
