@@ -39,7 +39,7 @@ class Figures(NamedTuple):
 
     def plus(self, other: Figures) -> Figures:
         """Return the sum of each field."""
-        return self._make(map(operator.add, self, other))
+        return Figures(*map(operator.add, self, other))
 
     def describe(self) -> str:
         """Return the kinds that are not empty, such as "1.5 MiB in 2 noncurrent versions"."""

@@ -14,7 +14,7 @@ from zs3 import NULL, BucketInfo, ObjectInfo, Request, S3Error, writes_null
 from ..features.lifecycle_rules import FOUND, age_start, expiry, noncurrent_expiry, rules_of
 from ..stages import RETAINED
 from ..storage.clock import CLOCK, DAY_SECONDS
-from ..storage.versions import Version, versions_in
+from ..storage.versions import Version, state_of
 
 
 def with_readable_rules(bucket: BucketInfo) -> BucketInfo:
@@ -45,8 +45,7 @@ class Forecast:
         if settings.read_only:
             self._bucket = self._bucket._replace(settings={})
             self._idle_seconds = math.inf
-        versions = versions_in(request.store, request.bucket)
-        self._replaces_null = writes_null(versions and versions.state(request.bucket))
+        self._replaces_null = writes_null(state_of(request.store, request.bucket)())
         self._next_sweep = next_midnight(settings.now())
 
     def expires_objects(self, prefix: str) -> bool:

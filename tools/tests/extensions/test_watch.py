@@ -196,7 +196,7 @@ def encode_slowly(data):
         while len(lines) in (1, 6) and not os.path.exists(f"data/photos/{len(lines) + 5}"):
             time.sleep(0.01)
     return encode(data)
-zs3.encode_chunk = encode_slowly""")
+patch_names(encode_chunk=encode_slowly)""")
     with (
         serve(tmp_path, "--workers=1", prelude=slow) as server,
         contextlib.closing(server.client("photos")) as s3,
