@@ -7,8 +7,8 @@ from typing import Any
 
 import zs3
 
+from ...server.accounts import Accounts, Group, ServiceAccount, User
 from ...server.policy.conditions import to_number
-from ..accounts import Accounts, Group, ServiceAccount, User
 from ..policy.policies import Document, policy_problems, with_built_in
 from ..policy.statements import as_list
 from ..volume.errors import NotCopied

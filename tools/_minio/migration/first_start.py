@@ -9,9 +9,9 @@ from pathlib import Path
 
 import zs3
 
+from ...server.accounts import Accounts, accounts_path, changing_accounts
 from ...server.features.public_access import POLICY
 from ...server.formatting import format_bytes, plural, printable
-from ..accounts import Accounts, accounts_path, changing_accounts
 from ..server.options import EarlyOptions
 from ..server.variables import say, warn
 from ..volume.errors import Loss

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import zs3
 
-from ..._minio.accounts import Accounts, UnreadableAccounts, accounts_path, read_accounts
 from ..._minio.policy.presets import PRESETS, Scope, scope_of
+from ...server.accounts import Accounts, UnreadableAccounts, accounts_path, read_accounts
 from ...server.storage.versioned_files import versioning
 from ...server.storage.versions import SUSPENDED
 

@@ -11,7 +11,7 @@ import os
 import shlex
 from typing import NamedTuple
 
-from ..._minio.accounts import (
+from ...server.accounts import (
     Accounts,
     UnreadableAccounts,
     accounts_path,

@@ -9,9 +9,9 @@ import re
 
 from zs3 import LOG, Response, S3Error, Settings, parse_names, unquoted
 
-from ..._minio.accounts import Accounts
 from ..._minio.server.variables import OFF_WORDS, ON_WORDS, WEBHOOK, webhook_url
 from ..._remote.event_rules import entry_for
+from ...server.accounts import Accounts
 from ...server.serving.status_report import status_report
 from .._usage.quota import quota_of
 from .operations import Call, Json, check

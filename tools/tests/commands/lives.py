@@ -13,7 +13,7 @@ from typing import NamedTuple
 from support.environment import clean_environment
 from support.retention import FIRST_DAY, Saved, rule
 from support.servers import program
-from zs3_tools._minio.accounts import read_accounts
+from zs3_tools.server.accounts import read_accounts
 
 # A process that runs a release's server and commands, each at a given time. A process for each
 # command would spend most of its life importing zs3.

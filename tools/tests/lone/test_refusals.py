@@ -16,9 +16,9 @@ from support.servers import ACL, Server, lone_server, run_zs3, wait_until, way_t
 from support.signatures import READER
 from support.versions import set_versioning, versions
 from support.writes import LOCKABLE, configure, deny_reading
-from zs3_tools._minio.accounts import ServiceAccount, changing_accounts
 from zs3_tools.program.arguments import read_arguments
 from zs3_tools.program.extensions import BUNDLED_EXTENSIONS
+from zs3_tools.server.accounts import ServiceAccount, changing_accounts
 
 BUNDLE = way_to_full_server()
 PUBLIC = {"x-amz-acl": "public-read"}

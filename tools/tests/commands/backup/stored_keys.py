@@ -1,6 +1,6 @@
 """Change the stored access keys of a data directory, whether or not its server runs."""
 
-from zs3_tools._minio.accounts import User, changing_accounts, read_accounts
+from zs3_tools.server.accounts import User, changing_accounts, read_accounts
 
 
 def change(directory, add="", remove=""):

@@ -15,7 +15,7 @@ from support.mirror_site import serve
 from support.real_minio import released_command
 from support.users import Admin
 from tools.tests.commands.backup.stored_keys import change, keys_in
-from zs3_tools._minio.accounts import MAX_REVISIONS
+from zs3_tools.server.accounts import MAX_REVISIONS
 
 ACCOUNTS = ".users/accounts.json"
 REMINDER = "that you have revoked since"

@@ -18,8 +18,8 @@ from support.servers import wait_until
 from support.signatures import ADMIN
 from support.walkthroughs import steps_of
 from tools.tests.commands.convert.moving import Move, retention, set_versioning
-from zs3_tools._minio.accounts import User, changing_accounts
 from zs3_tools._minio.policy.presets import Scope
+from zs3_tools.server.accounts import User, changing_accounts
 
 GUIDE = "docs/reference/convert.md"
 APP = ("read-write@photos", "photo-app", "photo-app-secret")

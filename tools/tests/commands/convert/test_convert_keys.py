@@ -8,8 +8,8 @@ import zs3
 from support.users import allow, policy
 from tools.tests.commands.convert.answers import answers, differences
 from tools.tests.commands.convert.moving import ACL, set_versioning
-from zs3_tools._minio.accounts import Group, ServiceAccount, User, changing_accounts
 from zs3_tools._minio.policy.presets import Scope
+from zs3_tools.server.accounts import Group, ServiceAccount, User, changing_accounts
 
 READER = Scope("read-only", ["photos"])
 

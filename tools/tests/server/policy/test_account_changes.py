@@ -5,9 +5,9 @@ import pytest
 from support.guards import request_by
 from support.stores import raises
 from support.users import allow, policy
-from zs3_tools._minio.accounts import Accounts, Group, ServiceAccount, User
 from zs3_tools.extensions._users.admin import ROUTES
 from zs3_tools.extensions._users.operations import Call
+from zs3_tools.server.accounts import Accounts, Group, ServiceAccount, User
 
 READ = policy(allow("GetObject"))
 WRITE = policy(allow("PutObject"))

@@ -5,11 +5,11 @@ import pytest
 import zs3
 from support.guards import request_by
 from support.stores import stored
-from zs3_tools._minio.accounts import Accounts, User
 from zs3_tools._minio.policy.decisions import minio_names
 from zs3_tools._minio.policy.policies import S3_ACTIONS
 from zs3_tools.extensions._users.admin import ROUTES
 from zs3_tools.extensions._users.identities import make_identity
+from zs3_tools.server.accounts import Accounts, User
 from zs3_tools.server.features.access_decisions import Access, decide, decide_by_policy
 from zs3_tools.server.policy.context import requested_action
 from zs3_tools.server.policy.evaluation import evaluate

@@ -12,7 +12,7 @@ from support.client import tagging
 from support.minio_policies import VERSIONING
 from support.sessions import assume_role
 from support.users import Admin, allow, deny, policy
-from zs3_tools._minio import accounts
+from zs3_tools.server import accounts
 
 ALL = allow("*")
 TAGGED = {"StringEquals": {"s3:ExistingObjectTag/a": "b"}}

@@ -19,7 +19,7 @@ from support.sessions import assume_role
 from support.signatures import ADMIN, presign, presign_v2
 from support.uploads import CHUNK_SIGNED, upload
 from support.users import Admin, allow, deny, policy
-from zs3_tools._minio.accounts import changing_accounts
+from zs3_tools.server.accounts import changing_accounts
 
 READER = ("reader", "frame", "frame-secret")
 CAMERA = ("writer@photos", "camera", "camera-secret")

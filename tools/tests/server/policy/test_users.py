@@ -16,7 +16,7 @@ from support.boto import raw_client
 from support.client import Client, post_presigned
 from support.signatures import ADMIN, READER, basic_authorization
 from support.users import HOME_FOLDER, MC_HEADERS, Admin, allow, deny, keys_of, policy
-from zs3_tools._minio.accounts import User, changing_accounts, read_accounts
+from zs3_tools.server.accounts import User, changing_accounts, read_accounts
 
 ALL_ADMIN = {"Effect": "Allow", "Action": "admin:*"}
 SECRET = {"secretKey": "12345678"}

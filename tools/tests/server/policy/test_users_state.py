@@ -16,7 +16,7 @@ from support.client import race
 from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed, wait_until
 from support.signatures import READER
 from support.users import Admin, keys_of
-from zs3_tools._minio.accounts import (
+from zs3_tools.server.accounts import (
     ServiceAccount,
     UnreadableAccounts,
     User,

@@ -13,7 +13,7 @@ from support.mirrors import ENABLED
 from support.signatures import READER
 from support.users import deny, keys_of, policy
 from tools.tests.server.storage.unmounts import Disk, StoppedClock, each_disk, with_own_mounts
-from zs3_tools._minio.accounts import User, accounts_path, changing_accounts
+from zs3_tools.server.accounts import User, accounts_path, changing_accounts
 
 
 def copy_below_mount_point(disk):

@@ -18,8 +18,8 @@ from support.servers import program
 from support.users import Admin
 from support.writes import WRITES
 from tools.tests.server.storage.unmounts import Disk, StoppedClock, each_disk, with_own_mounts
-from zs3_tools._minio.accounts import read_accounts
 from zs3_tools.commands import backup, verify
+from zs3_tools.server.accounts import read_accounts
 from zs3_tools.server.storage.bucket_disks import MissingDisk
 from zs3_tools.server.storage.store import ServerStore
 
