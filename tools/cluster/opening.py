@@ -30,6 +30,7 @@ from ..server.stages import RELOADED
 from .database.free_space import SPARE_BYTES
 from .directory_lock import lock_directory
 from .encryption import accept_handshakes, transport_maker
+from .managed.access_keys import ClusterAccounts
 from .managed.cluster import ManagedCluster
 from .managed.store import ManagedStore
 from .membership.discovery import Discovery
@@ -73,6 +74,8 @@ def open_store(args: argparse.Namespace) -> ManagedStore:
     index = Path(args.data_dir) / ".index"
     try:
         index.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(OSError):  # some file systems have no modes
+            index.chmod(0o700)  # the metadata has secret keys, and the content of small objects
         return open_node(args)
     except Corrupted as error:
         advice = (
@@ -144,6 +147,8 @@ def open_node(args: argparse.Namespace) -> ManagedStore:
             for bucket in log.buckets().values():
                 args.api.load_needed(args.api, bucket["settings"])
         undo.pop_all()  # success, so everything stays open
+    args.api.shared_accounts = ClusterAccounts(cluster)
+    cluster.accepts_stored_keys = "users" in args.api.extensions
     add_steps(args.api)
     accept_handshakes(args.api)
     args.api.add_steps(RELOADED, functools.partial(revoke_secret, seal, args))

@@ -1,17 +1,17 @@
-"""Users, groups, policies and service accounts, and the file that stores them."""
+"""Users, groups, policies and service accounts, as in MinIO, and the file that stores them."""
 
 import contextlib
 import functools
 import json
-import os
 import secrets
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Protocol
 
-from zs3 import LOG, Settings, flocked, sha256_hex, sync
+from zs3 import LOG, Lock, Settings, file_state, flocked, open, os, replace_text, sha256_hex, sync
 
 type Document = dict[str, Any]  # a policy's JSON
+type Uses = dict[str, str]  # the last day, as in 2027-01-31, on which each account was used
 FORMAT = 1
 MAX_REVISIONS = 1000  # to a restore, a copy that is further behind seems to have its own changes
 
@@ -29,6 +29,7 @@ class User:
     policies: list[str] = field(default_factory=list)
     is_enabled: bool = True
     id: str = field(default_factory=new_id, repr=False, compare=False)
+    expires: float | None = None  # in seconds since the epoch
 
 
 @dataclass
@@ -56,7 +57,7 @@ class ServiceAccount:
 
 @dataclass
 class Accounts:
-    """Everything that the file holds, by name or access key."""
+    """Everything that is stored, by name or access key."""
 
     users: dict[str, User] = field(default_factory=dict)
     groups: dict[str, Group] = field(default_factory=dict)
@@ -66,6 +67,14 @@ class Accounts:
     def access_keys(self) -> list[str]:
         """Return the access keys of all users and service accounts."""
         return [*self.users, *self.service_accounts]
+
+    def by_access_key(self) -> dict[str, User | ServiceAccount]:
+        """Return all users and service accounts."""
+        return {**self.users, **self.service_accounts}
+
+    def account(self, access: str) -> User | ServiceAccount | None:
+        """Return the user or the service account that has an access key."""
+        return self.service_accounts.get(access) or self.users.get(access)
 
     def groups_of(self, user: str) -> dict[str, Group]:
         """Return the groups that have a user as a member."""
@@ -77,7 +86,73 @@ class Accounts:
 
 
 class UnreadableAccounts(Exception):
-    """The file exists, but cannot be used. The message tells the operator what to do."""
+    """The accounts exist, but cannot be used. The message tells the operator what to do."""
+
+
+class AccountStore(Protocol):
+    """Where a server keeps its accounts: in a file, or in its cluster's metadata."""
+
+    def stamp(self) -> object:
+        """Return a value that differs after a change, quickly."""
+
+    def read(self) -> Accounts:
+        """Return the accounts, which are empty at first. Raises UnreadableAccounts."""
+
+    def change[Result](self, apply: Callable[[Accounts], Result]) -> Result:
+        """Let a function change the accounts, and store them durably unless it raises.
+
+        If another change comes in between, the function is called again."""
+
+    def read_uses(self) -> Uses:
+        """Return the recorded uses."""
+
+    def change_uses(self, update: Callable[[Uses], Uses]) -> None:
+        """Replace the recorded uses with a function's result. Raises OSError or S3Error."""
+
+
+class SharedAccountStore(AccountStore, Protocol):
+    """A cluster's accounts, of which this node may have an outdated copy."""
+
+    def confirmed(self) -> Lock:
+        """Return a context in which reads see every acknowledged change. Raises SlowDown."""
+
+
+# --- The format ---
+
+
+def tables_of(accounts: Accounts) -> dict[str, Any]:
+    """Return the accounts as JSON.
+
+    A release that knows no expiration of users must not let them sign in forever. So the table
+    `users` calls them disabled, and the table `expiring_users` has their real state."""
+    tables = {
+        "users": {name: vars(user).copy() for name, user in accounts.users.items()},
+        "groups": {name: vars(group) for name, group in accounts.groups.items()},
+        "policies": accounts.policies,
+        "service_accounts": {name: vars(each) for name, each in accounts.service_accounts.items()},
+    }
+    for name, fields in tables["users"].items():
+        if (expires := fields.pop("expires")) is not None:
+            state = {"expires": expires, "is_enabled": fields["is_enabled"]}
+            tables.setdefault("expiring_users", {})[name] = state
+            fields["is_enabled"] = False
+    return tables
+
+
+def accounts_in(tables: Mapping[str, Any]) -> Accounts:
+    """Convert the result of tables_of. Raises KeyError or TypeError."""
+    users = {name: User(**fields) for name, fields in tables["users"].items()}
+    for name, state in tables.get("expiring_users", {}).items():
+        users[name] = replace(users[name], **state)
+    return Accounts(
+        users,
+        {name: Group(**fields) for name, fields in tables["groups"].items()},
+        tables["policies"],
+        {name: ServiceAccount(**fields) for name, fields in tables["service_accounts"].items()},
+    )
+
+
+# --- The file ---
 
 
 def accounts_path(data_dir: str) -> str:
@@ -99,9 +174,10 @@ def keep_private(settings: Settings) -> None:
 
 def encode_accounts(accounts: Accounts, revisions: Sequence[str] = ()) -> str:
     """Return the file's text. It has a checksum, because one wrong letter can disable a Deny."""
-    checksum = sha256_hex(json.dumps(accounts, default=vars).encode())
-    stored = {"format": FORMAT, "sha256": checksum, "accounts": accounts, "revisions": revisions}
-    return json.dumps(stored, default=vars)
+    tables = tables_of(accounts)
+    checksum = sha256_hex(json.dumps(tables).encode())
+    stored = {"format": FORMAT, "sha256": checksum, "accounts": tables, "revisions": revisions}
+    return json.dumps(stored)
 
 
 def decode_accounts(stored: Any) -> Accounts:
@@ -109,20 +185,20 @@ def decode_accounts(stored: Any) -> Accounts:
     tables = stored["accounts"]
     if stored["format"] != FORMAT or stored["sha256"] != sha256_hex(json.dumps(tables).encode()):
         raise ValueError("wrong format or checksum")
-    return Accounts(
-        {name: User(**fields) for name, fields in tables["users"].items()},
-        {name: Group(**fields) for name, fields in tables["groups"].items()},
-        tables["policies"],
-        {name: ServiceAccount(**fields) for name, fields in tables["service_accounts"].items()},
-    )
+    return accounts_in(tables)
+
+
+def read_json(path: str) -> Any:
+    """Return a file's content. Raises OSError or ValueError."""
+    with open(path, "rb") as file:
+        return json.load(file)
 
 
 def read_accounts(data_dir: str) -> Accounts:
     """Return the stored accounts, which are empty at first. Raises UnreadableAccounts."""
     path = accounts_path(data_dir)
     try:
-        with open(path, "rb") as file:
-            return decode_accounts(json.load(file))
+        return decode_accounts(read_json(path))
     except FileNotFoundError:
         return Accounts()
     except OSError as error:
@@ -142,9 +218,8 @@ def read_revisions(data_dir: str) -> list[str]:
 
     1.14.0 and earlier store no revisions, so their file's checksum serves as its only ID.
     """
-    unusable = OSError, ValueError, KeyError, TypeError  # read_accounts() reports that
-    with contextlib.suppress(*unusable), open(accounts_path(data_dir), "rb") as file:
-        stored = json.load(file)
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):  # read_accounts reports it
+        stored = read_json(accounts_path(data_dir))
         return [*map(str, stored.get("revisions") or [stored["sha256"][:16]])]
     return ["none"]
 
@@ -157,7 +232,7 @@ def changing_accounts(data_dir: str) -> Iterator[Accounts]:
     """
     path = accounts_path(data_dir)
     directory = os.path.dirname(path)
-    with contextlib.suppress(FileExistsError):
+    with contextlib.suppress(FileExistsError):  # this is not the first change
         os.mkdir(directory, 0o700)
     with flocked(f"{directory}/lock"):
         accounts = read_accounts(data_dir)
@@ -172,3 +247,37 @@ def changing_accounts(data_dir: str) -> Iterator[Accounts]:
             sync(file.fileno())
         os.replace(f"{path}.new", path)
         sync(directory, data_dir)
+
+
+class AccountFile:
+    """The AccountStore of a standalone server."""
+
+    def __init__(self, data_dir: str) -> None:
+        self._data_dir = data_dir
+        self._path = accounts_path(data_dir)
+        self._directory = os.path.dirname(self._path)
+        self._uses_path = f"{self._directory}/used.json"
+
+    def stamp(self) -> object:
+        try:
+            status = os.stat(self._path)
+        except OSError as error:
+            return error.errno
+        return status.st_size, file_state(status)
+
+    def read(self) -> Accounts:
+        return read_accounts(self._data_dir)
+
+    def change[Result](self, apply: Callable[[Accounts], Result]) -> Result:
+        with changing_accounts(self._data_dir) as accounts:
+            return apply(accounts)
+
+    def read_uses(self) -> Uses:
+        with contextlib.suppress(OSError, ValueError, AttributeError):  # the next use replaces it
+            return {tag: str(day) for tag, day in read_json(self._uses_path).items()}
+        return {}
+
+    def change_uses(self, update: Callable[[Uses], Uses]) -> None:
+        with flocked(f"{self._directory}/lock"):
+            text = json.dumps(update(self.read_uses()))
+            replace_text(self._uses_path, text, sync, None)

@@ -22,6 +22,8 @@ from zs3 import (
     When,
 )
 
+lazy from .accounts import SharedAccountStore
+
 type Wrapper = Callable[[Operation, Store, Request], Response]
 # For one of the server's own paths: a function that raises an S3Error unless the client may use the
 # path, and the function that responds.
@@ -57,6 +59,7 @@ class ServerApi(Api):
     store_class: Any = None
     # Loads the extensions that a bucket with these settings needs, as a node opens its database.
     load_needed: Callable[[ServerApi, Mapping[str, str]], None] = lambda *_: None
+    shared_accounts: SharedAccountStore | None = None  # the stored users of a node's cluster
     # Takes a node's options, and returns a transport with certificates: see cluster-tls.
     transport_class: Callable[[Any], Any] | None = None
     # Files, and directories of files, with more certificate authorities for webhooks.

@@ -2,6 +2,8 @@
 
 from datetime import datetime, timezone
 
+YEAR_10000 = 253_402_300_800  # in seconds since the epoch
+
 
 def parse_iso_date(text: str, zone: timezone | None = None) -> float:
     """Return the Unix time of an ISO 8601 date. Raises ValueError.

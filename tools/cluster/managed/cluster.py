@@ -40,6 +40,8 @@ from ..status.overview import Overview
 class ManagedCluster(PhasedCluster):
     """A node that explains its state, and compares its log and its metadata with its peers'."""
 
+    accepts_stored_keys = False  # whether its server has the extension users
+
     def __init__(
         self, own: Contact, log: ReplaceableLog, blocks: Blocks, peers: Connections
     ) -> None:

@@ -13,6 +13,7 @@ from zs3 import LOG, UPLOADS, VersionName
 from zs3_dist import AFTER_ALL, Log, Message, Value, current_revision, revision
 
 from ...server.features.public_access import public_grants
+from ..database.access_keys import ACCOUNTS, KEYS_BUCKET, StoredKeys
 from ..database.protections import (
     BLOCK_ALL,
     LEGAL_HOLD,
@@ -26,6 +27,7 @@ from ..database.protections import (
     weakens_lock,
 )
 from ..database.replaceable_log import ReplaceableLog
+from .access_keys import disabled_by_merge, merge_keys
 from .conflicts import conflict_key, is_duplicate
 from .history import UNRELATED, Change, History, last_common_position
 
@@ -207,7 +209,11 @@ class Merge:
         our_changes = self.our_history.of(bucket)
         creation_position = self.own.stamp_of(bucket)
         is_new = creation_position > self.fork or any(map(Change.replaces_bucket, our_changes))
-        if (their_record := self.kept.bucket(bucket)) is not None:
+        their_record = self.kept.bucket(bucket)
+        if their_record is not None and bucket == KEYS_BUCKET:
+            if is_new or our_changes or not self.our_history.is_whole:
+                yield from self._merge_access_keys(record["settings"], their_record["settings"])
+        elif their_record is not None:
             names = record["settings"].keys() | their_record["settings"].keys()
             # These come first, and in this order, because Object Lock needs versioning.
             first = [name for name in VERSIONING_SETTINGS if name in names]
@@ -222,6 +228,21 @@ class Merge:
             yield from self._propose(change_identity, self._bucket_label(bucket), step)
         elif is_new or our_changes:
             self.set_aside.append(SetAside(bucket, "", "the bucket", "the cluster has deleted it"))
+
+    def _merge_access_keys(
+        self, our_settings: Mapping[str, str], their_settings: Mapping[str, str]
+    ) -> Iterator[Message]:
+        """Yield a command that adds our changes to the cluster's stored access keys."""
+        ours = StoredKeys.parse(our_settings[ACCOUNTS])
+        theirs = StoredKeys.parse(their_settings[ACCOUNTS])
+        if merged := merge_keys(ours, theirs, self.is_move):
+            step = {"do": "set", "bucket": KEYS_BUCKET, "key": "", "name": ACCOUNTS}
+            change = [KEYS_BUCKET, ours.last_change()]
+            label = self._bucket_label(KEYS_BUCKET)
+            yield from self._propose(change, label, step | {"value": merged.text()})
+        # Only the last round of a merge reports, and by then the cluster has the merged keys.
+        for access, reason in disabled_by_merge(ours, theirs):
+            self.set_aside.append(SetAside("", "", f"a change to the access key {access}", reason))
 
     def _merge_setting(
         self, bucket: str, name: str, settings: Mapping[str, str], is_ours: bool

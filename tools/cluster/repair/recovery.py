@@ -434,7 +434,7 @@ class Recovery(Job):
             f"No node that responds has the missing parts. {remedy}. To continue without those"
             f" parts instead ({lost}), create the file .index/accept-loss in the"
             f" data directory of {self.cluster.own.address}. All buckets then block public access,"
-            " and their lifecycle rules are disabled."
+            " and their lifecycle rules and all stored access keys are disabled."
         )
         LOG.error("%s", self.state.advice)
         return False

@@ -20,6 +20,7 @@ from zs3_dist import (
 )
 
 from ...server.storage.store import NEEDS
+from ..database.access_keys import ACCOUNTS, KEYS_BUCKET, with_disabled_keys
 from ..database.protections import BLOCK_ALL, LOCK_SETTING
 from ..database.replaceable_log import ReplaceableLog, apply_all, entry_after
 from .intact_rows import created_at, is_malformed, readable_rows
@@ -247,7 +248,8 @@ class Salvage(ReplaceableLog):
     def accept_loss(self, is_stale: bool) -> None:
         """Prepare this incomplete database for use, with no public access and no expiration.
 
-        Any row may be out of date, so a bucket's settings could expose or delete objects.
+        Any row may be out of date, so a bucket's settings could expose or delete objects, and a
+        revoked access key could work again.
         `is_stale` means that the log has also lost its latest entries."""
         with self.transaction():
             if is_stale:
@@ -259,6 +261,8 @@ class Salvage(ReplaceableLog):
                 if rules := record["settings"].get("lifecycle"):
                     rules = rules.replace("<Status>Enabled<", "<Status>Disabled<")
                     record["settings"]["lifecycle"] = rules
+                if name == KEYS_BUCKET:
+                    record["settings"][ACCOUNTS] = with_disabled_keys(record["settings"][ACCOUNTS])
                 self.set_bucket(name, record)
             self._recreate_lost_buckets()
             self.rows("DELETE FROM results WHERE position > ?", self.applied.position)

@@ -1,6 +1,7 @@
 """Copy a cluster's metadata and blocks into a backup, and note what makes it incomplete."""
 
 import contextlib
+import functools
 import hashlib
 import os
 import sqlite3
@@ -13,7 +14,14 @@ from zs3 import VersionName
 
 from ...server.serving.status_report import BLOCK_LOCKS
 from .._command_line.admin_client import AdminClient
-from .._copying.cluster_files import block_name, for_each_block, read_block, store_block
+from .._copying.cluster_files import (
+    block_name,
+    bucket_settings_in,
+    for_each_block,
+    read_block,
+    store_block,
+    take_access_keys,
+)
 from .._copying.errors import write_error
 from . import records
 from .catalog import METADATA
@@ -84,8 +92,9 @@ class ClusterBackup:
 
     def _count_objects(self, db: sqlite3.Connection) -> None:
         buckets = self._manifest.buckets
-        for [name] in db.execute("SELECT name FROM buckets ORDER BY name"):
-            buckets[name] = Summary()
+        settings = bucket_settings_in(db)
+        self._manifest.access_keys = len(take_access_keys(settings))
+        buckets |= {name: Summary() for name in settings}
         for bucket, latest, count in db.execute(KEYS):
             if summary := buckets.get(bucket):  # parts of multipart uploads are no objects
                 is_current = not VersionName(latest).is_marker
@@ -100,7 +109,9 @@ class ClusterBackup:
         digest = hashlib.sha256()
         path = f"{self._contents.target}/{METADATA}"
         try:
-            with open(path, "xb") as copy:
+            with open(
+                path, "xb", opener=functools.partial(os.open, mode=0o600)
+            ) as copy:  # has keys
                 while piece := taken.file.read(zs3.BLOCK_BYTES):
                     digest.update(piece)
                     self._contents.written_bytes += copy.write(piece)

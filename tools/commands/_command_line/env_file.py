@@ -1,10 +1,15 @@
-"""The file of `zs3 users add --env-file`: an application's settings, as NAME=VALUE lines."""
+"""The file of `zs3 users --env-file`: an application's settings, as NAME=VALUE lines."""
 
+import contextlib
 import functools
+import json
 import os
 import re
+import shutil
 import sys
 import tempfile
+from collections.abc import Iterator
+from pathlib import Path
 
 import zs3
 
@@ -83,20 +88,31 @@ def read_secret(path: str, access: str) -> str | None:
     return clear_value(path, SECRET_KEY, values.get(SECRET_KEY, ""))
 
 
+def content_of(lines: list[str]) -> bytes:
+    """Return the content of a new file."""
+    return "".join(f"{line}\n" for line in lines).encode()
+
+
+@contextlib.contextmanager
+def drafted(directory: str, content: bytes) -> Iterator[str]:
+    """Yield the path of a flushed private file, for the block to rename. Raises OSError."""
+    descriptor, draft = tempfile.mkstemp(prefix=".zs3-", dir=directory)  # has the mode 0600
+    try:
+        with open(descriptor, "wb") as file:
+            file.write(content)
+            file.flush()
+            zs3.sync(file.fileno())
+        yield draft
+    finally:
+        zs3.discard(draft)
+    zs3.sync(directory)
+
+
 def create(path: str, lines: list[str]) -> bool:
     """Write a new private file durably. Return False if it exists. Raises EnvFileError."""
-    directory = os.path.dirname(os.path.abspath(path))
     try:
-        descriptor, draft = tempfile.mkstemp(prefix=".zs3-", dir=directory)  # has the mode 0600
-        try:
-            with open(descriptor, "w", encoding="utf-8", newline="\n") as file:
-                file.writelines(f"{line}\n" for line in lines)
-                file.flush()
-                zs3.sync(file.fileno())
+        with drafted(os.path.dirname(os.path.abspath(path)), content_of(lines)) as draft:
             put_in_place(draft, path)
-        finally:
-            zs3.discard(draft)
-        zs3.sync(directory)
     except FileExistsError:
         return False
     except OSError as error:
@@ -112,3 +128,62 @@ def put_in_place(draft: str, path: str) -> None:
         if os.path.lexists(path):
             raise FileExistsError(path) from None
         os.rename(draft, path)  # the file system has no hard links
+
+
+# --- Rotating ---
+
+
+def with_new_secret(path: str, old: str, new: str) -> bytes:
+    """Return a file's content with another secret key. Its other bytes stay as they are."""
+    content = Path(path).read_bytes()
+    encoding = json.detect_encoding(content)
+    text = content.decode(encoding, "surrogateescape")
+    assignment = rf"(?m)^(\W*(?:export\s+)?{SECRET_KEY}\s*=\s*['\"]?){re.escape(old)}"
+    text, count = re.subn(assignment, rf"\g<1>{new}", text)
+    if not count:
+        raise EnvFileError(f"The line with {SECRET_KEY} in {path} has invisible characters.")
+    if old in text:
+        warn_once(f"{path} has the old secret key in another line too. Replace it there.")
+    return text.encode(encoding, "surrogateescape")
+
+
+@contextlib.contextmanager
+def taking_turns(directory: str) -> Iterator[None]:
+    """Wait for other rotations, or the last file could have a secret key that was replaced."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):  # Windows and NFS lock no directories
+            descriptor = os.open(directory, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            zs3.fcntl.flock(descriptor, zs3.fcntl.LOCK_EX)
+        yield
+
+
+@contextlib.contextmanager
+def rotating(path: str, access: str, secret: str, lines: list[str]) -> Iterator[None]:
+    """Give a file a new secret key if the block succeeds. A missing file gets `lines`.
+
+    Nearly everything that can fail with the file does so before the block. Raises EnvFileError."""
+    real = os.path.realpath(path)  # a symbolic link stays
+    advice = "Nothing was changed."
+    try:
+        with taking_turns(os.path.dirname(real)):
+            old = read_secret(path, access)
+            content = with_new_secret(path, old, secret) if old else content_of(lines)
+            with drafted(os.path.dirname(real), content) as draft:
+                if old:
+                    copy_permissions(real, draft)
+                yield
+                advice = f"{access} has a new secret key. Repeat the command, without --env-file."
+                os.replace(draft, real)
+    except OSError as error:
+        raise EnvFileError(f"{path} cannot be written: {error.strerror}. {advice}") from None
+
+
+def copy_permissions(source: str, target: str) -> None:
+    """Let the application that reads one file read the other. Raises OSError."""
+    old = os.stat(source)
+    new = os.stat(target)
+    if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
+        os.chown(target, old.st_uid, old.st_gid)
+    shutil.copystat(source, target)  # the mode and any ACL
+    os.utime(target)

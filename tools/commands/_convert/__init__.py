@@ -14,7 +14,6 @@ unlocks earlier. Where both cannot be had, the second rule wins, and the command
     contents.py       verifies an object, and stores its content as a cluster does
     first_node.py     writes and verifies the node's database
     differences.py    names what the cluster does not get, and the next steps
-    access_keys.py    says how each stored access key can be declared
 
 The new directory is checked, marked and flushed by _copying/new_directory.py.
 """

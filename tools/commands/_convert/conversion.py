@@ -5,13 +5,13 @@ from collections.abc import Iterator
 
 import zs3
 
+from ...server.accounts import Accounts, UnreadableAccounts, read_accounts
 from ...server.formatting import format_bytes, plural, printable
 from ...server.storage.clock import Clock
 from .._copying.listing import naming_long_paths
 from .._copying.new_directory import NewDirectory
 from .._integrity.stored_files import ReadOnlyFiles
 from . import differences, queues
-from .access_keys import key_lines
 from .buckets import BucketCopier
 from .deadlines import recorded_clock
 from .first_node import first_node
@@ -57,16 +57,19 @@ class Conversion:
         with naming_long_paths(long_paths):
             before = self._survey()
         clock, stopped_seconds = recorded_clock(self._old)
-        for line in (*key_lines(self._old), *minio_lines(self._old)):  # the owner may want to stop
+        accounts = self._read_accounts()
+        for line in minio_lines(self._old):  # the owner may want to stop
             say(line)
         say(f"Converting {plural(before.files, 'file')} with {format_bytes(before.size_bytes)}.")
         with target.filling(confirm=lambda: self._confirm(before)):
-            buckets = self._fill(before, clock)
+            buckets = self._fill(before, clock, accounts)
             for line in (  # before a node can use the data
                 *(f"Not copied: {path}." for path in long_paths),
                 *differences.difference_lines(ReadOnlyFiles(self._old), buckets, stopped_seconds),
             ):
                 say(line)
+        if names := sorted(accounts.access_keys()):
+            say(f"Copied the stored access keys: {', '.join(names)}")
         say(f"Converted and verified {plural(len(buckets), 'bucket')}. {self._old} is unchanged.")
         for line in differences.next_steps(self._new, self._replicas, buckets):
             say(line)
@@ -81,8 +84,15 @@ class Conversion:
         with showing("listing", "file") as step:
             return survey(self._old, self._new, step)
 
-    def _fill(self, found: Survey, clock: Clock) -> list[zs3.BucketInfo]:
+    def _read_accounts(self) -> Accounts:
+        try:
+            return read_accounts(self._old)
+        except UnreadableAccounts as error:
+            raise ValueError(f"{error} Then repeat this command") from None
+
+    def _fill(self, found: Survey, clock: Clock, accounts: Accounts) -> list[zs3.BucketInfo]:
         with first_node(self._new, self._replicas) as node:
+            node.add_accounts(accounts)
             with showing("copying", "file", found.files) as step:
                 copier = BucketCopier(self._old, self._new, node, step, clock)
                 buckets = [copier.copy_bucket(name) for name in found.buckets]

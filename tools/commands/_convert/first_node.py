@@ -9,9 +9,11 @@ from pathlib import Path
 import zs3
 import zs3_dist
 
+from ...cluster.database.access_keys import ACCOUNTS, KEYS_BUCKET, StoredKeys
 from ...cluster.directory_lock import lock_directory
 from ...cluster.merging import conflicts  # noqa: F401 - it adds the command "bring"
 from ...cluster.node.identity import RESTORED
+from ...server.accounts import Accounts
 from ...server.storage.version_names import NULL_NAME, SINCE
 from .._copying import disks
 from .._copying.cluster_files import DATABASE, block_name, for_each_block
@@ -56,6 +58,11 @@ class FirstNode:
         record = {"created": bucket.created, "settings": dict(bucket.settings)}
         self._buckets += 1
         self._add("create", bucket=bucket.name, record=record)
+
+    def add_accounts(self, accounts: Accounts) -> None:
+        if accounts != Accounts():
+            settings = {ACCOUNTS: StoredKeys(accounts).text()}
+            self.add_bucket(zs3.BucketInfo(KEYS_BUCKET, zs3.unix_time(), settings))
 
     def change_setting(self, bucket: str, name: str, text: str) -> None:
         self._add("set", bucket=bucket, key="", name=name, value=text)

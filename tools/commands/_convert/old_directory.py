@@ -13,6 +13,7 @@ import zs3
 import zs3_dist
 
 from ...program.data_directory import check_owner
+from ...server.accounts import accounts_path
 from ...server.formatting import format_bytes, object_name, plural
 from .._command_line.data_directory import server_locks
 from .._copying import disks
@@ -158,4 +159,6 @@ def survey(root: str, new: str, step: Step) -> Survey:
         for name in names:
             with contextlib.suppress(OSError):  # the copy names what it belongs to
                 found.add(f"{parent}/{name}")
+    with contextlib.suppress(OSError):  # there are no stored access keys
+        found.add(accounts_path(root))
     return found

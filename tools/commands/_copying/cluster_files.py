@@ -14,6 +14,7 @@ from pathlib import Path
 import zs3_dist
 from zs3 import VersionName
 
+from ...cluster.database.access_keys import ACCOUNTS, KEYS_BUCKET, StoredKeys
 from ...server.formatting import plural
 from .._integrity.lost_objects import version_name
 from .._integrity.stored_files import State
@@ -100,3 +101,15 @@ def for_each_block(
         return first
     at_least = "at least " if len(lost) == MAX_NAMED_LOSSES else ""
     return f"{at_least}{plural(len(lost), 'object')}, such as {first}"
+
+
+def bucket_settings_in(db: sqlite3.Connection) -> dict[str, dict[str, str]]:
+    """Return the configuration of each bucket in a cluster's database, including KEYS_BUCKET."""
+    rows = db.execute("SELECT name, record FROM buckets ORDER BY name")
+    return {bucket: zs3_dist.parse_json(record)["settings"] for bucket, record in rows}
+
+
+def take_access_keys(settings: dict[str, dict[str, str]]) -> list[str]:
+    """Remove KEYS_BUCKET from a result of bucket_settings_in, and return its access keys."""
+    text = settings.pop(KEYS_BUCKET, {}).get(ACCOUNTS, "")
+    return sorted(StoredKeys.parse(text).accounts.access_keys())

@@ -6,12 +6,16 @@ import os
 import shlex
 from collections.abc import Iterator
 
-import zs3_dist
-
 from .._backup import records
 from .._backup.catalog import LOCK, METADATA, Manifest
 from .._backup.cluster_damage import block_damage
-from .._copying.cluster_files import DATABASE, database, store_block
+from .._copying.cluster_files import (
+    DATABASE,
+    bucket_settings_in,
+    database,
+    store_block,
+    take_access_keys,
+)
 from .._copying.new_cluster import found_cluster, node_options
 from . import going_back
 from .restoring import Restoring, count_line
@@ -22,14 +26,21 @@ class ClusterRestore(Restoring):
 
     def __init__(self, options: argparse.Namespace, manifest: Manifest) -> None:
         if options.old_data_dir:
-            raise ValueError("a cluster stores no access keys. Leave out --old-data-dir")
+            raise ValueError(
+                "a cluster's access keys come from its backup. Leave out --old-data-dir"
+            )
         super().__init__(options, manifest)
+        self._bucket_settings: dict[str, dict[str, str]] = {}
+        self._access_keys: list[str] = []
 
     def copy(self) -> None:
         if not self.copy_file(METADATA, DATABASE):  # a policy or a lock could be missing
             raise ValueError("nothing can be restored without that file. Choose another backup")
         for name in self.manifest.files.keys() - {METADATA}:
             self.check_file(name)
+        with database(f"{self.backup}/{METADATA}", "immutable=1") as db:
+            self._bucket_settings = bucket_settings_in(db)
+        self._access_keys = take_access_keys(self._bucket_settings)
         self._copy_blocks()
         cluster = found_cluster(self.root)
         self.continue_backups(records.Identity(self.manifest.lineage, cluster))
@@ -44,18 +55,13 @@ class ClusterRestore(Restoring):
         keep = functools.partial(store_block, self.root, link_from=link_from)
         self.check(lambda: block_damage(self.backup, self.tally, keep))
 
-    @functools.cached_property
-    def _bucket_settings(self) -> dict[str, dict[str, str]]:
-        with database(f"{self.backup}/{METADATA}", "immutable=1") as db:
-            rows = db.execute("SELECT name, record FROM buckets ORDER BY name")
-            return {bucket: zs3_dist.parse_json(record)["settings"] for bucket, record in rows}
-
     def change_lines(self) -> Iterator[str]:
         for bucket, settings in self._bucket_settings.items():
             summary = self.manifest.buckets[bucket]
             yield count_line(bucket, summary)
             for line in going_back.setting_lines(bucket, settings, summary):
                 yield f"  {line}"
+        yield from going_back.returning_keys(self._access_keys)
 
     def next_steps(self) -> Iterator[str]:
         needed = shlex.join(node_options(self._bucket_settings.values()))

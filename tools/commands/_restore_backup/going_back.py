@@ -29,7 +29,7 @@ SETTINGS = {
     "object-lock": "Object Lock",
     zs3.VERSIONING: "versioning",
 }
-CHECK_KEYS = "  Remove any that you have revoked since, and add newer keys again: see `zs3 users`."
+CHECK_KEYS = "  Repeat every removal, rotation and edit since, and add newer keys: see `zs3 users`."
 
 
 def backups_since(backup: str, manifest: Manifest) -> dict[str, Manifest]:
@@ -89,6 +89,13 @@ def last_use(root: str) -> float:
     return 0.0
 
 
+def returning_keys(names: list[str]) -> Iterator[str]:
+    """Name the access keys that a restore takes from the backup."""
+    if names:
+        yield f"Access keys that come back from the backup: {', '.join(names)}"
+        yield CHECK_KEYS
+
+
 def key_lines(backup: str, root: str, saved: Keys | None, current: Keys | None) -> Iterator[str]:
     """Say which access keys the restored directory has."""
     if current:
@@ -99,10 +106,9 @@ def key_lines(backup: str, root: str, saved: Keys | None, current: Keys | None) 
         if saved and (removed := sorted({*saved.names} - {*current.names})):
             files = shlex.join([f"{backup}/{ACCOUNTS}", f"{root}/{ACCOUNTS}"])
             yield f"  Not restored: {', '.join(removed)}. For the backup's keys, run `cp {files}`."
-    elif saved and saved.names:
-        yield f"Access keys that come back from the backup: {', '.join(saved.names)}"
-        yield CHECK_KEYS
-    elif not saved and os.path.exists(f"{backup}/{ACCOUNTS}"):
+    elif saved:
+        yield from returning_keys(saved.names)
+    elif os.path.exists(f"{backup}/{ACCOUNTS}"):
         yield "Access keys: none, because the backup's file is corrupted. Create them again."
 
 

@@ -9,9 +9,14 @@ async function listKeys() {
   return (await callUsers("GET")).keys;
 }
 
-/** Create a user from {access_key, secret_key, buckets, prefix, preset}. This can be repeated. */
+/** Create a user from {access_key, secret_key, buckets, prefix, preset, expires}. Repeatable. */
 function addKey(fields) {
   return callUsers("POST", { body: JSON.stringify(fields) });
+}
+
+/** Change some of a key's {secret_key, buckets, prefix, preset, expires}. */
+function changeKey(accessKey, fields) {
+  return callUsers("PUT", { query: { accessKey }, body: JSON.stringify(fields) });
 }
 
 function setKeyEnabled(accessKey, isEnabled) {

@@ -14,7 +14,7 @@ SWAP_CHECKS = 100  # the secret keys that an unknown access key is compared with
 # The extension users owns this file. Without it, the server only says who is locked out.
 _ACCOUNTS_FILE = ".users/accounts.json"
 LOCKED_OUT = (
-    f"The users in {_ACCOUNTS_FILE} cannot sign in, because the extension users is not loaded."
+    "The stored users cannot sign in, because the extension users is not loaded."
     " Restart zs3 with --extension=users, or add users to ZS3_EXTENSION."
 )
 
@@ -44,6 +44,8 @@ def locks_users_out(
     """Return whether any stored access key is unknown, because its extension is not loaded."""
     if "users" in api.extensions:
         return False
+    if api.shared_accounts:
+        return bool(api.shared_accounts.stamp())
     keys = stored_access_keys(data_dir)
     return keys is None or not all(access in credentials for access in keys)
 

@@ -417,6 +417,7 @@ PEER_MESSAGES = {
     "pull": {"blocks": [[HASH, ["0" * 40]]]},
     "propose": {"cluster": "", "leader": "0" * 40, "after": PLACE, "commands": [{"do": "none"}]},
     "reconfigure": {},
+    "key_support": {},
     "remains": {},
     "vote": {"term": TERM, "after": PLACE},
     f"fetch/{HASH}": {},

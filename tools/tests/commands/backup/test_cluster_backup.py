@@ -17,6 +17,7 @@ import zs3
 from support.backup_site import ONE_DAY, in_child, inside, served_by, tree
 from support.client import Client
 from support.corruption import flip_bit
+from support.key_commands import new_key, outcome, users
 from support.loop_disks import failing_disk
 from support.mirror_site import run_command
 from support.mirrors import ENABLED
@@ -114,6 +115,18 @@ def test_a_restore_founds_a_cluster_that_serves_the_same_but_not_with_the_old_se
     assert "new --cluster-secret" in refusal(Process.program, site.top / "new", OLD)
     assert served_by(site.client(site.start("new", NEW))) == expected
     assert tree(site.destination) == before
+
+
+@pytest.mark.slow
+def test_a_restore_brings_back_the_stored_keys_and_names_them(site):
+    keys = [new_key(site.node.port, name) for name in ("app", "revoked")]
+    assert site.back_up() == 0 and ".users" not in site.output
+    assert (site.newest() / "metadata.db").stat().st_mode & 0o077 == 0
+    users(site.node.port, "remove", "revoked").ok()
+    assert site.restore("new") == 0 and ".users" not in site.output
+    assert "Access keys that come back from the backup: app, revoked\n" in site.output
+    restored = site.start("new", NEW)
+    assert [outcome(restored.port, key) for key in keys] == ["ok", "ok"]
 
 
 @pytest.mark.slow

@@ -1,6 +1,5 @@
 """tools/extensions/users.py: its file, with workers, crashes, corruption and other servers."""
 
-import builtins
 import contextlib
 import errno
 import json
@@ -13,7 +12,7 @@ import pytest
 import zs3
 from support.boto import raw_client
 from support.client import race
-from support.servers import ACL, CHANGED, QUICK_KEY, Server, distributed, wait_until
+from support.servers import ACL, CHANGED, Server, wait_until
 from support.signatures import READER
 from support.users import Admin, keys_of
 from zs3_tools.server.accounts import (
@@ -172,13 +171,6 @@ def test_without_cryptography_users_work_and_mc_learns_what_to_install(data):
 
 
 @pytest.mark.slow
-def test_a_cluster_says_that_it_has_no_such_users(data):
-    with serve(data, *distributed([]), change=QUICK_KEY) as server:
-        for answer in (server.client("", ALICE).service(), Admin(server.client()).call("groups")):
-            assert "not supported in a cluster" in answer.text("Message")
-
-
-@pytest.mark.slow
 def test_a_read_only_server_has_users_but_does_not_change_them(data):
     serve(data, "--workers=1").stop()
     with serve(data, "--workers=1", "--read-only") as server:
@@ -194,7 +186,7 @@ def test_an_unchanged_file_is_not_read_again(data, monkeypatch):
         opened.append(path)
         return real_open(path, *arguments, **options)
 
-    monkeypatch.setattr(builtins, "open", record)
+    monkeypatch.setattr("zs3_tools.server.accounts.open", record)
     with start(data) as server:
         alice = server.client(aws_access_key_id=ALICE[1], aws_secret_access_key=ALICE[2])
         alice.list_objects_v2(Bucket="photos")
@@ -211,7 +203,7 @@ def test_a_key_that_is_revoked_while_the_file_is_read_stops_working(data, monkey
     def open_and_revoke(path, *arguments, **options):
         file = real_open(path, *arguments, **options)
         if path == accounts_path(str(data)):
-            monkeypatch.setattr(builtins, "open", real_open)
+            monkeypatch.setattr("zs3_tools.server.accounts.open", real_open)
             with changing_accounts(str(data)) as accounts:
                 del accounts.users["alice"]
         return file
@@ -220,6 +212,6 @@ def test_a_key_that_is_revoked_while_the_file_is_read_stops_working(data, monkey
         s3.on_bucket("GET").ok()
         with changing_accounts(str(data)) as accounts:  # so that the server reads the file again
             accounts.users["bob"] = User(keys_of("bob")[2], [])
-        monkeypatch.setattr(builtins, "open", open_and_revoke)
+        monkeypatch.setattr("zs3_tools.server.accounts.open", open_and_revoke)
         s3.on_bucket("GET")
         assert s3.on_bucket("GET").status == 403

@@ -1,0 +1,102 @@
+"""Reads and changes the access keys that a cluster stores."""
+
+import json
+from collections.abc import Callable, Iterator
+
+from zs3 import Lock, S3Error
+from zs3_dist import PROTOCOL, Contact, Message, message, revision
+
+from ...server.accounts import Accounts, Uses
+from ..database.access_keys import ACCOUNTS, KEYS_BUCKET, USES, StoredKeys, differences, stamp_of
+from ..database.protections import bucket_settings
+from .cluster import ManagedCluster
+
+
+class ClusterAccounts:
+    """The SharedAccountStore of a node. Every request with a stored key makes a quorum read."""
+
+    def __init__(self, cluster: ManagedCluster) -> None:
+        self._cluster = cluster
+
+    def _setting(self, name: str) -> str:
+        return bucket_settings(self._cluster.log, KEYS_BUCKET).get(name, "")
+
+    def confirmed(self) -> Lock:
+        return self._cluster.current()
+
+    def stamp(self) -> object:
+        return stamp_of(self._setting(ACCOUNTS))
+
+    def read(self) -> Accounts:
+        return StoredKeys.parse(self._setting(ACCOUNTS)).accounts
+
+    def change[Result](self, apply: Callable[[Accounts], Result]) -> Result:
+        results = []
+
+        def update(text: str) -> str:
+            if not text:
+                check_members(self._cluster)
+            keys = StoredKeys.parse(text)
+            results.append(apply(keys.accounts))
+            if changed := differences(StoredKeys.parse(text).accounts, keys.accounts):
+                keys.note_change(changed)
+            return keys.text()
+
+        self._change_setting(ACCOUNTS, update)
+        return results[-1]
+
+    def read_uses(self) -> Uses:
+        return dict(json.loads(self._setting(USES) or "{}"))
+
+    def change_uses(self, update: Callable[[Uses], Uses]) -> None:
+        if self.stamp():  # only the first change of the accounts may create the bucket
+            self._change_setting(USES, lambda text: json.dumps(update(json.loads(text or "{}"))))
+
+    def _change_setting(self, name: str, update: Callable[[str], str]) -> None:
+        """Replace a setting with a function's result, and repeat that if it was outdated."""
+        cluster = self._cluster
+        while True:
+            with cluster.current() as log:
+                seen = log.bucket(KEYS_BUCKET)
+            text = update(seen["settings"].get(name, "") if seen else "")
+            if seen:
+                fields = {"key": "", "name": name, "value": text, "seen": revision(seen)}
+                is_stored = "has_changed" not in cluster.change("set", bucket=KEYS_BUCKET, **fields)
+            else:
+                record = {"created": cluster.now(), "settings": {name: text}}
+                is_stored = cluster.change("create", bucket=KEYS_BUCKET, record=record)["is_new"]
+            if is_stored:
+                return
+
+
+# --- The first change ---
+
+
+def check_members(cluster: ManagedCluster) -> None:
+    """Raise InvalidRequest unless every member would accept stored keys, and keep them secret."""
+    if obstacles := [*find_obstacles(cluster)]:
+        text = f"The cluster cannot store its first access key yet. {' '.join(obstacles)}"
+        raise S3Error("InvalidRequest", text)
+
+
+def find_obstacles(cluster: ManagedCluster) -> Iterator[str]:
+    """Yield a sentence for each member that is not ready for stored keys."""
+    members = [*map(cluster.locate, cluster.log.members)]
+    answers = cluster.call_all("key_support", {}, members)
+    for node, address in members:
+        if not (answer := answers.get(node)):
+            if (cluster.known[node].protocol or PROTOCOL) < PROTOCOL:
+                yield f"{address} has an earlier release: upgrade it."
+            else:
+                yield f"{address} does not respond: start it, or use `zs3 nodes remove`."
+        elif not answer["encrypts"]:
+            yield f"{address} would send it in clear text: remove its --cluster-encryption=off."
+        elif not answer["accepts"]:
+            yield f"{address} lacks the extension users: run it from a bundle that has it."
+
+
+@message("key_support", {})
+def on_key_support(cluster: ManagedCluster, _: Contact, _fields: Message) -> Message:
+    """Say whether this node is ready for stored keys."""
+    encrypts = cluster.peers.transport.report([]) is not None
+    return {"encrypts": encrypts, "accepts": cluster.accepts_stored_keys}
