@@ -1,7 +1,7 @@
 """What `zs3 users`, the web console and the status say about stored access keys."""
 
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from zs3 import VERSIONING, Settings, Store, iso_date, unix_time
 
@@ -115,12 +115,14 @@ def suspended_buckets(accounts: Accounts, store: Store) -> Iterator[str]:
             )
 
 
-def expiring_keys(rows: Iterable[Json], now: float) -> Iterator[str]:
+def expiring_keys(rows: list[Json], now: float) -> Iterator[str]:
     """Yield a problem for each key that is in use and expires soon. `rows` have `last_used`."""
     in_use_since = iso_date(unix_time() - IN_USE_DAYS * DAY_SECONDS)[:10]
+    expirations = {row["access_key"]: row["expires"] for row in rows}
     for row in rows:
         is_in_use = row["active"] and (row["last_used"] or "") >= in_use_since
-        if is_in_use and row["expires"] and row["expires"] - now < WARNING_DAYS * DAY_SECONDS:
+        is_own = row["expires"] and row["expires"] != expirations.get(row.get("parent"))
+        if is_in_use and is_own and row["expires"] - now < WARNING_DAYS * DAY_SECONDS:
             name = shlex.quote(row["access_key"])
             yield (
                 f"The access key {name} was used on {row['last_used']}, and expires at"

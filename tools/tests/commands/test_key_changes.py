@@ -295,6 +295,7 @@ def test_the_status_warns_only_of_a_key_that_is_in_use_and_expires_within_a_week
     for name in "soon", "later", "disabled":
         outcome(port, keys[name])
     users(port, "disable", "disabled").ok()
+    Admin(raw_client(server)).add_service_account("job", "soon").on_bucket("GET").ok()
     [warning] = problems(server)
     assert "`zs3 users edit soon --expires=90d`" in warning
     users(port, "edit", "soon", "--expires=90d").ok()

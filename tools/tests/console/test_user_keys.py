@@ -120,7 +120,7 @@ def test_the_table_says_what_the_command_says(browser: Browser, capsys):
         zs3.main(["users", "list", "--json", f"--port={port}", f"--acl={roles}"])
         keys = json.loads(capsys.readouterr().out)["keys"]
         tab = users_page(browser, server.url, "ANN", "a")
-        shown = tab.run("[...$('user-list').rows].map(row => row.cells[2].textContent)")
+        shown = tab.run("[...$('user-list').rows].map(row => row.cells[3].textContent)")
         assert shown == [key["permissions"] for key in keys]
 
 

@@ -164,9 +164,9 @@ def test_an_admin_sees_users_and_roles_but_receives_no_secret_key(browser: Brows
         tab.click("Users")
         tab.see("3 users")
         assert tab.run("[...$('user-list').rows].map(row => row.innerText.trim())") == [
-            "<b>WIM\tEnabled (role)\tread, write and publish photos, docs",
-            "ANN (you)\tEnabled (role)\tdo everything",
-            "LEE\tEnabled (role)\tread, write, publish, configure and delete photos",
+            "<b>WIM\tEnabled (role)\t\tread, write and publish photos, docs",
+            "ANN (you)\tEnabled (role)\t\tdo everything",
+            "LEE\tEnabled (role)\t\tread, write, publish, configure and delete photos",
         ]
         assert "secret-" not in tab.run("getStatus().then(JSON.stringify)")
         tab.click("Back")
