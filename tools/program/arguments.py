@@ -223,7 +223,7 @@ def read_options(api: ServerApi, argv: Sequence[str] | None) -> Arguments:
     read_minio_variables(args, args.warnings.append)
     if any(each.role.startswith("append-only-object-lock@") for each in args.credentials.values()):
         load_if_installed(api, "object-lock")
-    if args.distributed or any(map(has_preset, args.credentials.values())):
+    if any(map(has_preset, args.credentials.values())):
         load_if_installed(api, "users")
     check_enforced(args)
     if args.cloud_headers:

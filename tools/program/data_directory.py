@@ -40,7 +40,7 @@ from ..server.storage.shared_directories import (
 )
 from ..server.storage.store import ServerStore
 from .arguments import Arguments
-from .extensions import add_bundle_advice, load_object_lock
+from .extensions import add_bundle_advice, load_if_installed, load_object_lock
 
 
 def open_store(args: Arguments) -> Store:
@@ -51,7 +51,9 @@ def open_store(args: Arguments) -> Store:
         except ImportError as error:
             missing = "distributed mode requires zs3_dist.py in the same directory as zs3.py"
             sys.exit(f"zs3: {missing if error.name == 'zs3_dist' else error}")
-        return opening.open_store(args)
+        node = opening.open_store(args)
+        load_if_installed(args.api, "users")  # at any time, another node can store a key
+        return node
     store: FileStore = args.api.store_class(args.data_dir, args.fsync, args.api, args.read_only)
     if args.data_directory:
         args.data_directory.protect(store)

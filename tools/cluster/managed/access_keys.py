@@ -99,4 +99,4 @@ def find_obstacles(cluster: ManagedCluster) -> Iterator[str]:
 def on_key_support(cluster: ManagedCluster, _: Contact, _fields: Message) -> Message:
     """Say whether this node is ready for stored keys."""
     encrypts = cluster.peers.transport.report([]) is not None
-    return {"encrypts": encrypts, "accepts": cluster.accepts_stored_keys}
+    return {"encrypts": encrypts, "accepts": "users" in cluster.extensions}

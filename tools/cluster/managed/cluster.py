@@ -40,7 +40,7 @@ from ..status.overview import Overview
 class ManagedCluster(PhasedCluster):
     """A node that explains its state, and compares its log and its metadata with its peers'."""
 
-    accepts_stored_keys = False  # whether its server has the extension users
+    extensions: Collection[str] = ()  # the names of those that its server has loaded
 
     def __init__(
         self, own: Contact, log: ReplaceableLog, blocks: Blocks, peers: Connections

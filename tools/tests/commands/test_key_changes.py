@@ -18,7 +18,7 @@ from support.key_commands import key_in, listed, new_key, outcome, rotated, user
 from support.nodes import DEFAULT_ADMIN
 from support.presets import USERS_PATH
 from support.releases import unpack
-from support.servers import CHANGED, Server, run_zs3, single_server, wait_until
+from support.servers import Server, run_zs3, single_server, wait_until
 from support.sessions import assume_role
 from support.users import Admin, allow
 
@@ -360,16 +360,14 @@ def test_a_use_survives_a_crash_and_costs_one_write_a_day_but_none_for_monitorin
         before = changes_below(data / ".users")
         assert {outcome(server.port, key) for _ in range(200)} == {"ok"}
         assert changes_below(data / ".users") == before
-    tomorrow = (
-        f"import time; real = time.time_ns; time.time_ns = lambda: real() + {DAY}_000_000_000"
-    )
-    ignores_dates = "zs3.MAX_SKEW_SECONDS = 10**6"
-    with Server(
-        *flags, data=data, prelude=CHANGED.format(f"{tomorrow}; {ignores_dates}")
-    ) as server:
-        assert outcome(server.port, key) == "ok"
-        wait_until(lambda: changes_below(data / ".users") != before)
-        assert listed(server.port)["app"]["last_used"] > today()
+    old = (data / ".users/used.json").read_text().replace(today(), "2001-01-01")
+    (data / ".users/used.json").write_text(old)
+    with Server(*flags, data=data) as server:
+        users(server.port, "edit", "app", "--expires=1d").ok()
+        assert users(server.port, "list").messages == ""  # it is no longer in use
+        assert listed(server.port)["app"]["last_used"] == "2001-01-01"
+        outcome(server.port, key)
+        wait_until(lambda: today() in (data / ".users/used.json").read_text())
 
 
 # --- HTTPS ---
