@@ -93,9 +93,9 @@ def disable_doubtful(
     """Disable each key that depends on a conflict, or is in a state that neither side has seen."""
     our_states = states(ours)
     their_states = states(theirs)
-    for access, state in copy.deepcopy(states(merged)).items():
-        account = merged.account(access)
-        assert account
+    merged_states = copy.deepcopy(states(merged))
+    for access, account in merged.by_access_key().items():
+        state = merged_states[access]
         is_known = state in (our_states.get(access), their_states.get(access))
         if not is_known or conflicts & {*state, *our_states.get(access, ())}:
             account.is_enabled = False

@@ -164,8 +164,10 @@ def test_a_returning_node_brings_its_changes_and_a_conflict_disables_the_key(spl
     accounts_at(split, "c").change(setting("two", "secret", "rotated"))
     accounts_at(split, "c").change(setting("three", "secret", "rotated"))
     accounts_at(split, "a").change(setting("three", "expires", 1))
+    accounts_at(split, "a").change(lambda accounts: accounts.users.update(new=User("new-secret")))
     users = merged_users(split)
-    assert users.keys() == {"two", "three"} and users["two"] == User("rotated", ["two"])
+    assert users.keys() == {"two", "three", "new"}
+    assert (users["two"], users["new"]) == (User("rotated", ["two"]), User("new-secret"))
     assert not users["three"].is_enabled and users["three"].secret != "three-secret"
     [path] = (split.folder / "c/.index/set-aside").glob("*/changes.jsonl")
     assert json.loads(path.read_text())["change"] == "a change to the access key three"
