@@ -398,7 +398,7 @@ def store_count(folder: Path, size: int, seconds: float) -> None:
     (folder / "data/.usage/photos").write_text(json.dumps(count._asdict()))
 
 
-@pytest.mark.parametrize(("seconds", "is_rejected"), [(0.09, False), (5, True)])
+@pytest.mark.parametrize(("seconds", "is_rejected"), [(0.09, False), (0.9, False), (5, True)])
 def test_an_upload_waits_for_a_new_count_unless_the_last_count_was_slow(
     tmp_path: Path, seconds: float, is_rejected: bool
 ) -> None:
