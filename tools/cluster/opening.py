@@ -122,6 +122,7 @@ def open_node(args: argparse.Namespace) -> ManagedStore:
             blocks.doubt_last_blocks()
         cluster = ManagedCluster(own, log, blocks, peers)
         cluster.credentials = lambda: args.credentials
+        cluster.extensions = args.api.extensions
         undo.callback(cluster.peers.close)
         store = ManagedStore(cluster, lock)
         if directory := getattr(args, "data_directory", None):  # `prepare_folder` sets it

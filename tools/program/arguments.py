@@ -40,8 +40,8 @@ from .extensions import (
     BUNDLED_EXTENSIONS,
     add_bundle_advice,
     load_extensions,
+    load_for_bucket,
     load_if_installed,
-    load_object_lock,
     unload_extensions,
 )
 from .options import ALIASES, CLUSTER_OPTIONS, read_minio_variables, read_option
@@ -229,7 +229,7 @@ def read_options(api: ServerApi, argv: Sequence[str] | None) -> Arguments:
     if args.cloud_headers:
         api.returned_names.add(ENCRYPTION)
     api.add_advice = add_bundle_advice
-    api.load_needed = load_object_lock
+    api.load_needed = load_for_bucket
     return args
 
 

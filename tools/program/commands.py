@@ -9,8 +9,8 @@ import sys
 from .extensions import BUNDLE_ADVICE, TOOLS, code_of
 
 BUNDLED_COMMANDS = (
-    "backup", "bundle", "convert", "import-minio", "nodes", "restore", "restore-backup", "run",
-    "server", "status", "usage", "users", "verify",
+    "backup", "bundle", "convert", "import-minio", "nodes", "quota", "restore", "restore-backup",
+    "run", "server", "status", "usage", "users", "verify",
 )  # fmt: skip
 
 

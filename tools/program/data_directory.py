@@ -40,7 +40,7 @@ from ..server.storage.shared_directories import (
 )
 from ..server.storage.store import ServerStore
 from .arguments import Arguments
-from .extensions import add_bundle_advice, load_if_installed, load_object_lock
+from .extensions import add_bundle_advice, load_for_bucket, load_if_installed
 
 
 def open_store(args: Arguments) -> Store:
@@ -63,7 +63,7 @@ def open_store(args: Arguments) -> Store:
 def _choices(data_dir: str, read_only: bool = False) -> str:
     """Return the advice for a server that lacks MinIO's rules for an import."""
     return (
-        "the data is from MinIO, but this server lacks MinIO's access rules, quotas and webhooks.\n"
+        "the data is from MinIO, but this server lacks MinIO's access rules and webhooks.\n"
         f"  For MinIO's rules, run `{volume_command(data_dir, read_only)}`, with your credentials"
         " and other options.\n"
         f"  For Amazon's rules, run `{amazon_command(data_dir)}`.\n"
@@ -155,7 +155,7 @@ def prepare_folder(args: Arguments) -> None:
             for name in filter(is_bucket_name, os.listdir(args.data_dir)):
                 with contextlib.suppress(BucketUnavailable):  # the status reports the damage
                     settings = read_settings(f"{args.data_dir}/.meta/{name}/created")
-                    load_object_lock(args.api, settings)
+                    load_for_bucket(args.api, settings)
             store = ServerStore(args.data_dir, args.fsync, args.api, args.read_only)
             args.workers = args.workers if store.in_use else 1
             store.files.is_exact(".")  # the workers inherit the result, and write nothing

@@ -17,7 +17,7 @@ from typing import Any, cast
 from zs3 import BUNDLE, LOG, Route, open, parse_path, variable_of, without_secrets
 
 from ..server.api import ServerApi
-from ..server.storage.store import NEEDS
+from ..server.storage.store import needed_extensions
 from . import current  # for the Api that is being configured
 from .current import NEIGHBORS, configuring
 from .options import read_option
@@ -183,10 +183,11 @@ def load_if_installed(api: ServerApi, name: str) -> None:
             load_extension(find_extension(name))
 
 
-def load_object_lock(api: ServerApi, settings: Mapping[str, str]) -> None:
-    """Load the extension object-lock, if it is installed and a bucket's settings need it."""
-    if f"{NEEDS}object-lock" in settings:
-        load_if_installed(api, "object-lock")
+def load_for_bucket(api: ServerApi, settings: Mapping[str, str]) -> None:
+    """Load the installed extensions that a bucket's settings need, unless they need an option."""
+    for name in needed_extensions(settings):
+        if name in ("object-lock", "usage"):
+            load_if_installed(api, name)
 
 
 def early_flags(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[str]]:

@@ -28,7 +28,7 @@ from .inventory import (
 )
 from .losses import Losses, TakeoverError, check_losses, policies_with, shown, unenforced_variables
 from .server_transfer import ServerTransfer
-from .stored_variables import QUOTA, configured_variables, use_as_defaults, write_variables
+from .stored_variables import configured_variables, use_as_defaults, write_variables
 from .transfer import SKIPPED, flush_names
 
 UNFINISHED = ".zs3-import"
@@ -131,8 +131,6 @@ class VolumeImport:
             variables = {}
         use_as_defaults(variables)
         transfer.copy_all_settings()
-        if transfer.quotas:
-            variables[QUOTA] = ",".join(f"{name}={size}" for name, size in transfer.quotas.items())
         if variables:
             write_variables(self.target, variables)
         self.find_wider_access(transfer, self.copy_accounts(transfer))

@@ -8,13 +8,14 @@ import zs3
 
 from ..._remote.event_rules import check_configuration
 from ...server.features.lifecycle_rules import render_element
+from ...server.storage.store import QUOTA
 from ..server.variables import ON_WORDS, WEBHOOK
 from ..volume.errors import NotCopied
 from ..volume.volume import Volume
 from .locks import OBJECT_LOCK
 from .transfer import Transfer
 
-MAX_QUOTA_BYTES = 10**15  # the limit of --quota
+MAX_QUOTA_BYTES = 10**15
 
 
 def has_webhook(arn: str) -> bool:
@@ -34,7 +35,6 @@ class ServerTransfer(Transfer):
         super().__init__(volume, folder, deletes=False)
         self.acl_block = {}  # the directory gets its final name, and so MinIO's rules, later
         self.keeps_locks = keeps_locks
-        self.quotas: dict[str, int] = {}  # in bytes
         self.configured: set[str] = set()
 
     def copy_all_settings(self) -> None:
@@ -49,26 +49,23 @@ class ServerTransfer(Transfer):
             super().copy_settings(bucket)
             self.configured.add(bucket)
 
-    def copy_setting(self, bucket: str, subresource: str, setting: str, original: bytes) -> None:
-        if subresource == "quota" and original:
-            self.note_quota(bucket, original)
-        super().copy_setting(bucket, subresource, setting, original)
-
-    def note_quota(self, bucket: str, original: bytes) -> None:
-        """Add a bucket to `quotas`, unless its quota was cleared. Raises NotCopied."""
-        quota = json.loads(original)
-        if size := int(quota.get("size") or quota.get("quota") or 0):
-            if quota.get("quotatype") != "hard" or not 0 < size < MAX_QUOTA_BYTES:
-                raise NotCopied("only hard quotas below 1 PB are supported")
-            self.quotas[bucket] = size
-
     def store_setting(self, bucket: str, subresource: str, text: bytes) -> None:
         if subresource == OBJECT_LOCK and not self.keeps_locks:
             raise NotCopied("ZS3_IMPORT_WITHOUT names locks")
         if subresource == "notification":
             self.store_event_rules(bucket, text)
-        elif subresource != "quota":
+        elif subresource == "quota":
+            self.store_quota(bucket, text)
+        else:
             super().store_setting(bucket, subresource, text)
+
+    def store_quota(self, bucket: str, text: bytes) -> None:
+        """Store a bucket's quota, unless it was cleared. Raises NotCopied."""
+        quota = json.loads(text or b"{}")
+        size = int(quota.get("size") or quota.get("quota") or 0)
+        if size and (quota.get("quotatype") != "hard" or not 0 < size < MAX_QUOTA_BYTES):
+            raise NotCopied("only hard quotas below 1 PB are supported")
+        self.store.change(bucket, "", QUOTA, str(size or ""))
 
     def store_event_rules(self, bucket: str, text: bytes) -> None:
         """Store a notification configuration. Raises NotCopied or S3Error."""

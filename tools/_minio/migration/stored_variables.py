@@ -1,4 +1,4 @@
-"""Keep the settings of `mc admin config set` and `mc quota` as defaults for variables.
+"""Keep the settings of `mc admin config set` as defaults for variables.
 
 The import writes them to a file of NAME=VALUE lines, which the operator may edit."""
 
@@ -17,7 +17,7 @@ from ..volume.errors import NotCopied
 from ..volume.volume import Volume
 
 VARIABLES_FILE = ".minio.env"
-QUOTA = "ZS3_QUOTA"
+QUOTA = "ZS3_QUOTA"  # up to 2.0.0, the import wrote the quotas to the file too
 # MinIO's subsystem -> its settings that matter to zs3, with their defaults.
 CONFIGURATION = {
     "api": {"cors_allow_origin": "*", "root_access": "on"},

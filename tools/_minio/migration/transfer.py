@@ -102,7 +102,7 @@ class Transfer:
     def __init__(self, volume: Volume, folder: str, deletes: bool) -> None:
         api = current.API.copy()
         api.files_class = ImportedFiles
-        api.extensions = {OBJECT_LOCK, *api.extensions}  # see `is_locked`
+        api.extensions = {OBJECT_LOCK, "usage", *api.extensions}  # see `is_locked`
         self.is_locked = False  # the current bucket has Object Lock, so no version may be removed
         self.volume = volume
         self.deletes = deletes

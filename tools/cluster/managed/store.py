@@ -25,14 +25,14 @@ from zs3_dist import (
 )
 
 from ...server.serving.jobs import run_job, start_thread
-from ...server.storage.store import NEEDS
+from ...server.storage.store import NEEDS, QUOTA
 from ...server.storage.versions import APPEND_ONLY, check_appendable
 from ..node.phased_cluster import phase_of
 from ..node.phases import UNOCCUPIED
 from ..status.cluster_status import ClusterStatus
 from .batches import in_batches
 from .cluster import ManagedCluster
-from .configurations import SHARED_SECONDS, spread_configuration
+from .configurations import SHARED_SECONDS, members_without, spread_configuration
 from .dates import date_after_predecessor
 from .removal import answer_removal
 from .versions import StoredVersions
@@ -109,8 +109,13 @@ class ManagedStore(DistributedStore):
     def change(self, bucket: str, key: str, name: str, value: Any, version: str = "") -> None:
         """Set a header, or else a bucket setting, which then holds on every node."""
         super().change(bucket, key, name, value, version)
-        if not key and not name.startswith(NEEDS):  # the setting that needs the extension follows
+        is_marker = name.startswith(NEEDS) and name != QUOTA  # the setting that it is for follows
+        if not (key or is_marker):
             spread_configuration(self.cluster)
+
+    def nodes_without(self, extension: str) -> list[str]:
+        """Return a sentence for each member that is known to lack an extension of this release."""
+        return [*members_without(self.cluster, extension)]
 
     def delete_bucket(self, bucket: str) -> None:
         """Delete a bucket. No node applies its configuration to a new bucket of the same name."""

@@ -63,6 +63,7 @@ class PhasedCluster(Cluster):
         self.upgrade = UpgradeState()
         self.clocks = Clocks(self)
         self.credentials: Callable[[], zs3.Credentials] = dict  # a reload changes the result
+        self.extensions: set[str] = set()  # the names of its server's extensions
 
     def is_member(self) -> bool:
         """Return whether this node takes part in the log as a member."""

@@ -25,6 +25,8 @@ USERS_PATH = "/_zs3/users"
 USERS_CODES = ("InvalidArgument", "InvalidRequest", "UnreadableUsers")  # these explain themselves
 REMOVAL_PATH = "/_zs3/removal"
 REMOVAL_CODES = ("InvalidArgument", "InvalidRequest", "SlowDown")  # so do these
+QUOTA_PATH = "/_zs3/quota"
+QUOTA_CODES = ("AccessDenied", "InvalidArgument", "InvalidRequest", "NoSuchBucket")  # so do these
 
 CREDENTIAL_CODES = ("InvalidAccessKeyId", "SignatureDoesNotMatch")
 CREDENTIAL_ADVICE = (
@@ -165,6 +167,10 @@ class AdminClient:
             while line := response.readline(MAX_RESPONSE_BYTES):
                 yield self._parse(line)
 
+    def quota(self, method: str, **query: str) -> dict[str, Any]:
+        """Read or change a bucket's quota, and return it. Raises ServerError."""
+        return self._call(method, f"{QUOTA_PATH}?{urlencode(query, quote_via=quote)}")
+
     def _call(self, method: str, target: str, content: bytes = b"") -> dict[str, Any]:
         status, body = self._send(method, target, content)
         if status != 200:
@@ -254,6 +260,8 @@ class AdminClient:
         if target.startswith(USERS_PATH) and code in USERS_CODES:
             return ServerError(fields.get("Message", code))
         if target.startswith(REMOVAL_PATH) and code in REMOVAL_CODES:
+            return ServerError(fields.get("Message", code))
+        if target.startswith(QUOTA_PATH) and code in QUOTA_CODES:
             return ServerError(fields.get("Message", code))
         if code == "AccessDenied":
             return ServerError(f"{self.url} denied access: {message}. {CREDENTIAL_ADVICE}")

@@ -6,10 +6,9 @@ from zs3 import PRESET_ROLE, is_bucket_name, parse_names
 
 from ...program.arguments import Arguments
 from ...program.sizes import parse_size
-from .._usage.quota import quota_in
+from .._usage.quota import QUOTA_FACTOR, quota_in
 
 MIN_LIMIT_BYTES = 2**20  # a smaller size probably lacks its unit
-QUOTA_FACTOR = 2  # an object is stored before it displaces others, and may fill the whole bucket
 
 
 def parse_limits(text: str) -> dict[str, int]:

@@ -1,7 +1,7 @@
-"""The admin requests that zs3 has no setting for, because its configuration is in variables.
+"""The admin requests for the server's configuration, and for quotas.
 
-Setup scripts send them even if nothing changes. Each request succeeds if the server already does
-what it asks for. Otherwise, the error names the variable to set.
+zs3's configuration is in variables, but setup scripts send their requests even if nothing changes.
+So a request succeeds if the server already does what it asks for, or else names the variable.
 """
 
 import math
@@ -13,7 +13,8 @@ from ..._minio.server.variables import OFF_WORDS, ON_WORDS, WEBHOOK, webhook_url
 from ..._remote.event_rules import entry_for
 from ...server.accounts import Accounts
 from ...server.serving.status_report import status_report
-from .._usage.quota import quota_of
+from .._usage.quota import option_quota, quota_of
+from .._usage.stored_quotas import store_quota
 from .operations import Call, Json, check
 
 SETTING = re.compile(r"""(\w+)=("[^"]*"|'[^']*'|\S*)""")
@@ -111,22 +112,16 @@ def set_configuration(accounts: Accounts, call: Call) -> Response:
 # --- mc quota ---
 
 
-def current_quota(call: Call) -> float:
-    """Return the quota of the requested bucket, or infinity. Raises NoSuchBucket."""
-    bucket = call.parameter("bucket")
-    call.service.store.stat_bucket(bucket)
-    return quota_of(call.request.settings, bucket)
-
-
 def get_quota(accounts: Accounts, call: Call) -> Json:
     """Return a bucket's quota. Earlier clients read `quota`, and later clients read `size`."""
-    if (size := current_quota(call)) == math.inf:
+    bucket = call.service.store.stat_bucket(call.parameter("bucket"))
+    if (size := quota_of(call.request.settings, bucket)) == math.inf:
         return {"quota": 0, "size": 0, "rate": 0, "requests": 0}
     return {"quota": size, "size": size, "rate": 0, "requests": 0, "quotatype": "hard"}
 
 
 def set_quota(accounts: Accounts, call: Call) -> None:
-    """Succeed if a bucket already has the requested quota. The size 0 means no quota."""
+    """Store a bucket's quota. The size 0 means no quota."""
     size = call.field("size", 0) or call.field("quota", 0)
     check(size >= 0, "A quota cannot be negative.")
     if (
@@ -135,12 +130,11 @@ def set_quota(accounts: Accounts, call: Call) -> None:
         or call.text("quotatype", "hard") != "hard"
     ):
         raise S3Error("NotImplemented", "zs3 supports only hard quotas on a bucket's size.")
-    if current_quota(call) == (size or math.inf):
-        return
     bucket = call.parameter("bucket")
-    if size:
-        raise not_in_effect(f"Start zs3 with ZS3_QUOTA={bucket}={size}. Commas separate buckets.")
-    raise not_in_effect(
-        f"Remove the entry for {bucket} from ZS3_QUOTA, which the file .minio.env in an imported"
-        " data directory can also set, and restart zs3."
-    )
+    if not size and option_quota(call.request.settings, bucket) < math.inf:
+        call.service.store.stat_bucket(bucket)
+        raise not_in_effect(
+            f"Remove the entry for {bucket} from ZS3_QUOTA, which the file .minio.env in an"
+            " imported data directory can also set, and restart zs3. Or set a larger quota."
+        )
+    store_quota(call.service, call.request, bucket, size or None)

@@ -33,7 +33,7 @@ def answer_control(service: Service, request: Request) -> Response | None:
 def refuse_minio_admin(service: Service, request: Request) -> None:
     """Reject `mc admin`, whose requests look like uploads to a bucket named minio."""
     if "quota" in request.path:
-        hint = "To set a quota, start zs3 with ZS3_QUOTA=BUCKET=10G or --quota=BUCKET=10G."
+        hint = "Use `zs3 quota`, or start zs3 with --extension=users,usage."
     elif re.search("user|polic|account|group|idp|key", request.path):
         user = request.query.get("accessKey") or "ACCESS_KEY"
         hint = (

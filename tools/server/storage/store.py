@@ -5,7 +5,7 @@ import copy
 import errno
 import functools
 import os
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import cast
 
@@ -35,13 +35,22 @@ from .version_reads import FileVersions
 from .versioned_files import VersionedFiles
 
 NEEDS = "zs3-needs-"  # a bucket with the setting NEEDS + NAME requires --extension=NAME
+# A bucket's quota in bytes, which the extension usage enforces. The setting has another name than
+# that extension, because 2.0.0 has the extension too, and would ignore the quota.
+QUOTA = f"{NEEDS}quota"
+
+
+def needed_extensions(settings: Iterable[str]) -> list[str]:
+    """Return the extensions without which a bucket with these settings must not be served."""
+    needs = (name for name in settings if name.startswith(NEEDS))
+    return ["usage" if name == QUOTA else name.removeprefix(NEEDS) for name in needs]
 
 
 def missing_extension(bucket: BucketInfo, extensions: Collection[str]) -> str:
     """Return the option for an extension that a bucket needs, if it is not among these, or ""."""
-    for name in bucket.settings:
-        if name.startswith(NEEDS) and name.removeprefix(NEEDS) not in extensions:
-            return f"--extension={name.removeprefix(NEEDS)}"
+    for name in needed_extensions(bucket.settings):
+        if name not in extensions:
+            return f"--extension={name}"
     return ""
 
 
