@@ -10,6 +10,7 @@ REQUIRED = {
     "backup": ["backups"],
     "convert": ["old", "new"],
     "import-minio": ["volume", "data"],
+    "quota": ["photos"],
     "restore-backup": ["backups"],
     "users": ["list"],
 }

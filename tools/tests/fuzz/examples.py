@@ -312,7 +312,7 @@ METRICS_PATHS = ["/_zs3/usage", "/_zs3/metrics", "/minio/v2/metrics/cluster"]
 OWN_PATHS = [
     *METRICS_PATHS, "/", "/_zs3/status", "/_zs3/ready", "/_zs3/ping", "/_zs3/peers", "/_zs3/lost",
     f"/_zs3/providers/{'0' * 64}", "/minio/health/live", "/minio/health/cluster",
-    "/minio/admin/v3/add-user", "/v20180820/tags",
+    "/minio/admin/v3/add-user", "/v20180820/tags", "/_zs3/quota?bucket=BUCKET",
 ]  # fmt: skip
 DOCUMENTS = [example.body for example in WRITES if example.body.startswith("<")]
 

@@ -137,13 +137,13 @@ def test_config_set_succeeds_only_for_what_is_in_effect(configured, text, advice
         ("logs", {"size": 2**20, "quotatype": "hard"}, ""),
         ("logs", {"quota": 2**20, "quotatype": "hard"}, ""),
         ("photos", {"quota": 0}, ""),
-        ("photos", {"size": 1024}, "ZS3_QUOTA=photos=1024"),
+        ("photos", {"size": 2**53}, "below 8 PiB"),
         ("logs", {"size": 0}, "Remove the entry for logs from ZS3_QUOTA"),
         ("logs", {"size": 2**20, "rate": 5}, "only hard quotas"),
         ("missing", {"size": 0}, "does not exist"),
     ],
 )
-def test_quota_set_succeeds_only_for_what_is_in_effect(configured, bucket, body, advice):
+def test_quota_set_succeeds_only_for_what_takes_effect(configured, bucket, body, advice):
     answer = configured.call("set-bucket-quota", body, bucket=bucket)
     assert advice in answer.text("Message") if advice else answer.ok()
 

@@ -26,7 +26,6 @@ ADMIN_DIFFERENCES = {
     "attach again": "Attaching a policy that is already attached",
     "disabled group": "A disabled group still shows its policies",
     "policy of updated key": "keeps the service account's policy",
-    "new quota": "The bucket already has that quota",
     "new webhook": "The webhook already has that endpoint and token",
 }
 EVENT_DIFFERENCES = {"rule overlap": "the prefix and the suffix overlap"}
@@ -168,6 +167,7 @@ def manage_settings(call, url):
     call("quota", "bucket_quota_get", "photos", fields=["quota", "size"])
     call("quota of missing bucket", "bucket_quota_set", "missing", 1024)
     call("new quota", "bucket_quota_set", "photos", 1024)
+    call("stored quota", "bucket_quota_get", "photos", fields=["quota", "size"])
     call("region", "config_set", "region", {"name": "us-east-1"})
     call("new webhook", "config_set", "notify_webhook:new", {"endpoint": url})
     call("restart", "service_restart")
