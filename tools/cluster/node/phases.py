@@ -114,6 +114,7 @@ PHASES: dict[str, Sequence[Phase]] = {
     "propose": TRUSTED,  # get commands committed
     "reconfigure": (Phase.SERVING,),  # stop using the buckets' cached configurations
     "key_support": TRUSTED,  # say whether this node is ready for stored access keys
+    "extensions": ALWAYS,  # name the extensions of its server
     "copy": TRUSTED,  # offer a snapshot
     "remains": ALWAYS,  # offer the intact rows
     "hello": ALWAYS,  # describe this node

@@ -11,7 +11,7 @@ import zs3
 from support.boto import raw_client
 from support.client import post_presigned, signed_put
 from support.presets import add_key
-from support.servers import ACL
+from support.servers import ACL, wait_until
 from support.signatures import ADMIN
 from support.versions import set_versioning
 
@@ -59,10 +59,10 @@ def test_a_backup_key_learns_what_uses_the_quota_and_who_can_free_it(full):
 
 
 def test_a_refusal_names_running_uploads_and_says_if_deleting_helps(root):
-    assert "is empty. You can delete" not in root.put("dog", bytes(1001)).text("Message")
+    assert "The bucket is empty. An admin can" in root.put("dog", bytes(1001)).text("Message")
     with root.connect() as slow:
-        slow.send(signed_put(root, "slow", 700, expect="100-continue"))
-        assert slow.answer().status == 100
+        slow.send(signed_put(root, "slow", 700))
+        wait_until(lambda: "700 bytes" in root.put("dog", bytes(1001)).text("Message"))
         root.put("cat", bytes(1)).ok()
         message = root.put("dog", bytes(400)).text("Message")
     assert "1 current object, 700 bytes in running or recent uploads. You can delete" in message
@@ -71,7 +71,7 @@ def test_a_refusal_names_running_uploads_and_says_if_deleting_helps(root):
 def test_a_key_for_one_folder_learns_only_the_limit(full):
     with contextlib.closing(add_key(full, "phone", prefix="phone")) as s3:
         answer = s3.put("phone/more", bytes(400))
-    assert answer.text("Message") == f"{LIMIT} {ASK}" and b"700" not in answer.body.split(b"<Req")[0]
+    assert answer.text("Message") == f"{LIMIT} {ASK}" and answer.text("Used") is None
 
 
 def test_anonymous_and_presigned_uploads_learn_no_number(server, full):

@@ -4,12 +4,13 @@ import contextlib
 import json
 import shutil
 import subprocess
+from urllib.parse import urlsplit
 
 import pytest
 
 import zs3
 from releases import RELEASES
-from support.boto import raw_client
+from support.client import Client
 from support.real_minio import released_command
 from support.servers import (
     ACL,
@@ -17,7 +18,6 @@ from support.servers import (
     distributed,
     lone_server,
     run_zs3,
-    wait_for_peers,
     wait_until,
 )
 from support.signatures import ADMIN, READER
@@ -33,7 +33,7 @@ def quota(capsys):
 
     def run(server, *arguments):
         try:
-            status = run_command("quota", [*arguments, f"--port={server.port}", ACL])
+            status = run_command("quota", [*arguments, f"--port={urlsplit(server.url).port}", ACL])
         except SystemExit as stop:
             status = stop.code
         return status, "".join(capsys.readouterr())
@@ -46,11 +46,15 @@ def start(**options):
     return zs3.start(**{"acl": acl, "extension": "usage", "bucket": "photos"} | options)
 
 
+def client_of(server, user=ADMIN):
+    return Client([urlsplit(server.url).port], "photos", user)
+
+
 def fits(server, size):
     """Return whether an upload to the bucket photos is accepted. It is deleted again."""
-    with contextlib.closing(raw_client(server, "photos", ADMIN)) as s3:
+    with contextlib.closing(client_of(server)) as s3:
         answer = s3.put("probe", bytes(size))
-        assert answer.status == 200 or answer.error == "QuotaExceeded", answer
+        assert answer.status == 200 or answer.text("Code") == "QuotaExceeded", answer
         s3.delete("probe").ok()
         return answer.status == 200
 
@@ -110,7 +114,7 @@ def test_an_invalid_quota_changes_nothing(quota, arguments, status, text):
 
 @pytest.mark.parametrize("user", [TENANT, READER, None])
 def test_only_an_admin_of_all_buckets_changes_a_quota(quota, user):
-    with start() as server, contextlib.closing(raw_client(server, "", user or ADMIN)) as s3:
+    with start() as server, contextlib.closing(client_of(server, user or ADMIN)) as s3:
         quota(server, "photos", "1K")
         send = s3.request if user else s3.unsigned
         for method in "PUT", "DELETE":
@@ -181,6 +185,11 @@ def test_mc_sets_shows_and_clears_a_quota(quota, tmp_path, kind):
         assert fits(server, 5000)
 
 
+def wait_for_members(server, count):
+    with contextlib.closing(client_of(server)) as s3:
+        wait_until(lambda: json.loads(s3.unsigned("GET", "/_zs3/ping").body)["members"] == count)
+
+
 def node(directory, *options, **more):
     directory.mkdir(exist_ok=True)
     return Server(ACL, GOSSIP, *options, data=directory / "data", **more)
@@ -190,7 +199,7 @@ def node(directory, *options, **more):
 def test_a_cluster_takes_a_quota_once_every_node_can_enforce_it(quota, tmp_path):
     with node(tmp_path / "a", "--extension=usage", "--bucket=photos", *distributed([])) as first:
         with node(tmp_path / "b", *distributed([first])) as second:
-            wait_for_peers([first, second])
+            wait_for_members(first, 2)
             status, output = quota(first, "photos", "1K")
             assert status == 1 and f":{second.port} with --extension=usage." in output
             assert fits(second, 2000)
@@ -215,7 +224,7 @@ def test_the_last_release_never_serves_a_bucket_with_a_quota(quota, tmp_path):
         node(tmp_path / "a", "--extension=usage", "--bucket=photos", *distributed([])) as first,
         node(tmp_path / "b", "--extension=usage", *distributed([first]), script=script) as second,
     ):
-        wait_for_peers([first, second])
+        wait_for_members(first, 2)
         for asked, text in (first, "has an earlier release"), (second, "Upgrade it"):
             status, output = quota(asked, "photos", "1K")
             assert status == 1 and text in output
@@ -227,13 +236,11 @@ def test_a_quota_survives_a_backup_and_a_conversion(quota, tmp_path):
     data, backups, restored, converted = (tmp_path / name for name in ("data", "b", "r", "c"))
     with Server(ACL, "--extension=usage", "--bucket=photos", data=data) as server:
         quota(server, "photos", "1K")
-    for command in (
-        ("backup", backups, f"--data-dir={data}"),
-        ("restore-backup", backups, f"--data-dir={restored}"),
-        ("convert", restored, converted),
-    ):
-        done = run_zs3(*map(str, command))
-        assert done.returncode == 0, done.stderr
+    backups.mkdir()
+    assert run_zs3("backup", str(backups), f"--data-dir={data}").returncode == 0
+    [backup] = backups.glob("0*Z")
+    assert run_zs3("restore-backup", str(backup), f"--data-dir={restored}").returncode == 0
+    done = run_zs3("convert", str(restored), str(converted))
     assert "--distributed --extension=usage " in done.stdout
     with Server(ACL, *distributed([]), data=converted) as server:
         assert [fits(server, 1024), fits(server, 1025)] == [True, False]

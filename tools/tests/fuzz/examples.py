@@ -418,6 +418,7 @@ PEER_MESSAGES = {
     "propose": {"cluster": "", "leader": "0" * 40, "after": PLACE, "commands": [{"do": "none"}]},
     "reconfigure": {},
     "key_support": {},
+    "extensions": {},
     "remains": {},
     "vote": {"term": TERM, "after": PLACE},
     f"fetch/{HASH}": {},
