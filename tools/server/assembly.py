@@ -82,6 +82,7 @@ from .features.lifecycle_rules import (
 )
 from .features.list_parameters import refuse_parameters
 from .features.media_types import object_headers
+from .features.noncurrent_deletions import spare_current_version
 from .features.other_signatures import check_authorization_v2, signed_for_other_hosts
 from .features.presigned_post import answer_form, put_form_object
 from .features.probes import (
@@ -318,6 +319,7 @@ API.add_steps(
 API.add_steps(
     CHANGING,  # around the change that an operation makes
     check_lifecycle_as_s3,  # in tests, for PUT ?lifecycle
+    spare_current_version,  # for the web console
 )
 API.add_steps(
     COMPLETED,  # within CompleteMultipartUpload
