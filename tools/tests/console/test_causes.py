@@ -146,3 +146,17 @@ def test_an_action_that_cannot_reach_the_server_is_named(visit_by_proxy, proxy, 
     proxy.add("cut")
     user.act_on("f", action)
     assert f"{action} docs/f/: The server is not responding." in user.dialog()
+
+
+def test_an_undo_that_cannot_reach_the_server_is_named_and_offered_again(
+    visit_by_proxy, proxy, root
+):
+    set_versioning(root, "Enabled")
+    root.put("a").ok()
+    user = visit_by_proxy("docs/")
+    user.act_on("a", "Delete")
+    proxy.add("cut", "versioning")
+    user.click("Undo")
+    assert "Undo the change to docs/a: The server is not responding." in user.dialog()
+    user.click("Close")
+    assert user.dock().splitlines() == ["You can undo the change to docs/a.", "Undo", "Dismiss"]
