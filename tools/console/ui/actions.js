@@ -7,6 +7,7 @@ const FOLDER_ACTIONS = {
   "New folder": { run: createFolder, isPossible: canWriteHere },
   "New bucket": { run: createBucket, isPossible: () => !view.folder && may("admin") },
   "Deleted files": { run: () => goTo(view.folder, "deleted"), isPossible: canListDeletedFiles },
+  Space: { run: () => goTo(view.folder, "space"), isPossible: isInFolder },
   Settings: { run: editBucket, isPossible: canEditBucket },
 };
 

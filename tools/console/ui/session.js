@@ -152,6 +152,9 @@ async function showCurrentPage() {
   } else if (location.hash === "#users") {
     showPage("users-page");
     await loadUsersPage();
+  } else if (spaceFolder()) {
+    showPage("space-page");
+    await loadSpacePage();
   } else {
     await showFolderPage();
   }

@@ -76,10 +76,19 @@ function diskCard(disk) {
   ]);
 }
 
-function describeUsage({ bytes = null, objects, quota = null }) {
+function describeUsage(name, numbers) {
+  const { bytes = null, objects, quota = null } = numbers;
   const size =
     bytes === null ? "Not counted yet" : `${formatBytes(bytes)}, ${plural(objects, "object")}`;
-  return quota === null ? size : `${size}, quota ${formatBytes(quota)}`;
+  const text = quota === null ? size : `${size}, quota ${formatBytes(quota)}`;
+  const remark = "Most of it is previous versions, which never expire.";
+  return element(
+    "div",
+    {},
+    element("a", { href: spaceHash(`${name}/`) }, text),
+    element("div", { className: "figures" }, describeFigures(numbers)),
+    numbers.noncurrent_pile_up ? element("div", { className: "warning" }, remark) : "",
+  );
 }
 
 function bucketCard({ buckets, usage }) {
@@ -95,8 +104,8 @@ function bucketCard({ buckets, usage }) {
   const rows = buckets
     .map((name) => [name, counted.get(name) ?? {}])
     .sort(([, a], [, b]) => (b.bytes ?? 0) - (a.bytes ?? 0))
-    .map(([name, numbers]) => [name, describeUsage(numbers)]);
-  return card("Buckets", [total, ["Note", "Sizes and counts include previous versions."], ...rows]);
+    .map(([name, numbers]) => [name, describeUsage(name, numbers)]);
+  return card("Buckets", [total, ...rows]);
 }
 
 function describeLifecycleRun({ finished, last_run }) {
