@@ -1,5 +1,6 @@
 """No route, own path or step gives a client more than its rights. See support/access_matrix.py."""
 
+import re
 import sys
 
 import pytest
@@ -24,6 +25,7 @@ SCRAPERS = {"root", "writer", "reader", "tenant"}  # with basic authentication
 METRICS = [f"/minio/v2/metrics/{name}" for name in ("bucket", "cluster", "node")]
 HEALTH = [f"/minio/health/{name}" for name in ("live", "ready", "cluster", "cluster/read")]
 UNSUPPORTED = {"/minio/admin/": 501, "/minio/admin/v3/": 501, "/minio/admin/v4/": 426}
+FOR_ONE_SERVER = re.compile(r"/(datausageinfo|info|service|set-config-kv)(\?|$)")
 ADMIN_PATHS = {sample.line.split()[1].partition("?")[0] for sample in ADMIN_REQUESTS}
 # Any other row of Api.own_routes or Api.health_paths -> who may use it.
 BACKUP_PATHS = ("/_zs3/blocks/", "/_zs3/key-fingerprint")
@@ -76,8 +78,9 @@ def test_a_new_route_without_a_sample_fails():
         list(samples_of(api))
 
 
-def check_admin_api(matrix, is_served: bool) -> None:
+def check_admin_api(matrix, is_cluster: bool) -> None:
     for sample in ADMIN_REQUESTS:
+        is_served = not (is_cluster and FOR_ONE_SERVER.search(sample.line))
         for user in matrix.users.keys() - {"root"}:
             assert matrix.send(user, sample, "site").error == "AccessDenied", (sample.line, user)
         answer = matrix.send("root", sample, "site")
@@ -109,7 +112,7 @@ def check_own_path(matrix, path: str, is_served: bool) -> None:
 def test_nobody_gets_more_than_their_rights(kind, tmp_path):
     with access_matrix(kind, tmp_path) as matrix:
         if "users" in SERVERS[kind]:
-            check_admin_api(matrix, is_served=kind != "cluster")
+            check_admin_api(matrix, is_cluster=kind == "cluster")
         for path in sorted({*matrix.api.own_routes, *matrix.api.health_paths} - ADMIN_PATHS):
             check_own_path(matrix, path, is_served=kind == "cluster" or path not in CLUSTER_PATHS)
         matrix.check_decisions()
