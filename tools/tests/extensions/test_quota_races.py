@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import zs3
 from support.client import race
 from support.servers import ACL, CHANGED, Server, distributed, wait_for_peers, wait_until
 from support.usage import NO_REST, PATIENT_UPLOADS, stored_count
@@ -86,6 +87,18 @@ def test_a_multipart_upload_that_is_completed_during_a_count_counts_once(
         assert second.result() == status
 
 
+def test_the_parts_of_an_ended_upload_use_no_quota(tmp_path):
+    options = ACL, "--quota=photos=1000", "--bucket=photos"
+    with (
+        Server(*options, data=tmp_path / "data") as server,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
+        upload = s3.create_upload("first")
+        s3.put_part("first", upload, 1, bytes(500)).ok()
+        (server.data / zs3.UPLOADS / "photos" / upload / "00000").unlink()  # as its end does first
+        assert put(server, "second", 1000) == 200
+
+
 @pytest.mark.heavy
 def test_concurrent_uploads_to_three_nodes_fill_a_quota_exactly(tmp_path):
     size = 200_000
@@ -102,7 +115,10 @@ def test_concurrent_uploads_to_three_nodes_fill_a_quota_exactly(tmp_path):
                 s3.on_bucket("PUT").ok()
 
             def send(number, bucket=bucket):
-                return put(nodes[number % 2], str(number), size, bucket)
+                if number < 3:
+                    return put(nodes[number % 2], str(number), size, bucket)
+                with contextlib.closing(nodes[number % 2].client(bucket)) as s3:
+                    return s3.multipart(str(number), [bytes(size)]).status
 
             assert list(race(6, send)) == [200] * 6
             assert put(nodes[2], "more", 1, bucket) == 403

@@ -46,7 +46,7 @@ OWN_PATHS = {
 OWN_SAMPLES = {
     "/_zs3/": Example("POST /_zs3/hello", "{}"),
     "/_zs3/removal": Example("PUT /_zs3/removal"),
-    "/_zs3/quota": Example("PUT /_zs3/quota?bucket=BUCKET&size=1G"),
+    "/_zs3/quota": Example("PUT /_zs3/quota?bucket=site&size=1G"),
     "/_zs3/providers/": Example(f"GET /_zs3/providers/{'0' * 64}"),
     "/_zs3/blocks/": Example(f"GET /_zs3/blocks/{'0' * 64}"),
     **{path: Example(f"GET {path}heal", "", {"user-agent": "madmin"}) for path in UNSUPPORTED},
