@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[1:1] = [str(ROOT), str(ROOT / "tools"), str(ROOT / "tools/tests")]
+sys.path[1:1] = [str(ROOT), str(ROOT / "tools/tests")]
 
 import coverage  # noqa: E402
 import trustme  # noqa: E402
