@@ -8,12 +8,13 @@ Deny.
 import time
 from collections.abc import Iterator
 
+from zs3 import BRIEF_SECONDS
 from zs3_dist import PROTOCOL, Cluster, Contact, Message, message
 
 from .cluster import ManagedCluster
 
 SHARED_SECONDS = 0.5  # the age of a quorum read up to which it may fill that cache
-CACHED_SECONDS = 1.0 + SHARED_SECONDS
+CACHED_SECONDS = BRIEF_SECONDS + SHARED_SECONDS
 
 
 def spread_configuration(cluster: Cluster) -> None:

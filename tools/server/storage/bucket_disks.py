@@ -19,6 +19,7 @@ import weakref
 from typing import NamedTuple
 
 from zs3 import (
+    BRIEF_SECONDS,
     FSTAB,
     LOG,
     MOUNTINFO,
@@ -363,7 +364,7 @@ def watch_mounts(service: Service) -> None:
         changes = select.poll()
         changes.register(table, select.POLLPRI)  # see proc_pid_mounts(5)
         while True:
-            time.sleep(1)  # until cached_briefly() has forgotten what it saw before
+            time.sleep(BRIEF_SECONDS)  # until cached_briefly() has forgotten what it saw before
             with contextlib.suppress(OSError, S3Error):  # the data directory is missing
                 service.store.list_buckets()
             changes.poll()
