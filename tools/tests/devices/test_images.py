@@ -1,4 +1,4 @@
-"""zs3 works in images that differ from Debian. .ci/platforms also runs this file with musl."""
+"""zs3 works in images that differ from Debian."""
 
 import compileall
 import shutil

@@ -1,5 +1,6 @@
 """.ci/run and .ci/platforms together run every test, and every step that they define."""
 
+import json
 import re
 import subprocess
 import sys
@@ -8,6 +9,7 @@ import pytest
 
 from support.servers import HERE
 
+GROUPS = re.findall(r"groups=\((.*)\)", (HERE / ".ci/platforms").read_text())[0].split()
 MARKED_TESTS = """
 import pytest
 
@@ -47,4 +49,12 @@ def test_a_script_calls_each_of_its_steps(script):
     text = re.sub(r"(?m)^ *#.*", "", (HERE / ".ci" / script).read_text())
     steps = re.findall(r"(?m)^(\w+)\(\)", text)
     assert steps
-    assert [name for name in steps if not re.search(rf"(?m)(^| ){name}( |$)", text)] == []
+    unused = [name for name in steps if not re.search(rf"(?m)(^| ){name}( |;|$)", text)]
+    assert unused == [f"check_{group}" for group in GROUPS if script == "platforms"]
+
+
+def test_the_workflow_and_the_guide_have_every_group():
+    workflow = (HERE / ".github/workflows/tests.yml").read_text()
+    assert json.dumps(["run", *GROUPS]) in workflow
+    guide = (HERE / "tools/dev/README.md").read_text()
+    assert [group for group in GROUPS if f"\n| `{group}` |" not in guide] == []

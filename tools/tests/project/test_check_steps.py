@@ -1,5 +1,6 @@
-"""`.ci/platforms --resume` leaves out only the steps that have passed for the same commit."""
+"""The groups of .ci/platforms go on after a failure, and pass only if every step has passed."""
 
+import re
 import shlex
 import shutil
 import subprocess
@@ -9,75 +10,52 @@ import pytest
 
 from support.servers import HERE
 
-pytestmark = pytest.mark.skipif(
-    sys.platform != "linux" or not shutil.which("git"), reason="needs Linux and git"
-)
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="does not apply: it needs Linux")
 
 # Each step runs the shell command in the variable that has the step's name.
-SCRIPT = """
+SCRIPT = f"""
 set -euo pipefail
-source steps
-check() { echo "Began $1"; eval "${!1:-true}"; echo "Ended $1"; }
+source {shlex.quote(str(HERE / ".ci/steps"))}
+check() {{ echo "Began $1"; eval "${{!1:-true}}"; echo "Ended $1"; }}
 step check first
 step check second
 summarize
 """
+# With these functions, .ci/platforms runs no command, and misses no program.
+ONLY_PRINT = """
+run() { echo "+ $*"; [[ $* != *"${FAILING:-no command}"* ]]; }
+python() { :; }
+skip() { :; }
+"""
 
 
-class Clone:
-    def __init__(self, top):
-        self.top = top
-        shutil.copy(HERE / ".ci/steps", top)
-        (top / ".gitignore").write_text("build/\n")
-        self.git("init")
-        self.commit()
-
-    def git(self, *arguments):
-        author = ["-c", "user.name=Test", "-c", "user.email=test@example.com"]
-        subprocess.run(["git", *author, *arguments], cwd=self.top, check=True, capture_output=True)
-
-    def commit(self):
-        self.git("add", ".")
-        self.git("commit", "--allow-empty", "--message=Change")
-
-    def check(self, status=0, **variables):
-        """Run the script, and return the steps that began."""
-        variables["PATH"] = "/usr/bin:/bin"
-        done = subprocess.run(
-            ["bash", "-c", SCRIPT],
-            cwd=self.top,
-            env=variables,
-            check=False,
-            capture_output=True,
-            text=True,
-        )
-        assert done.returncode == status, done.stderr
-        self.output = done.stdout
-        return [line.split()[1] for line in self.output.splitlines() if line.startswith("Began")]
+def bash(*arguments, status=0, **variables):
+    """Run a script, and return its output."""
+    variables["PATH"] = "/usr/bin:/bin"
+    command = ["bash", *arguments]
+    done = subprocess.run(command, env=variables, check=False, capture_output=True, text=True)
+    assert done.returncode == status, done.stdout + done.stderr
+    return done.stdout + done.stderr
 
 
-@pytest.fixture
-def clone(tmp_path):
-    return Clone(tmp_path)
+def test_a_step_ends_at_its_first_failure_and_the_next_step_runs():
+    steps, summary = bash("-c", SCRIPT, status=1, first="run false").split("\nSummary\n")
+    assert re.findall("(?:Began|Ended) .*", steps) == [
+        "Began first",
+        "Began second",
+        "Ended second",
+    ]
+    assert summary.endswith("FAILED with status 1: check first\n")
+    assert bash("-c", SCRIPT).endswith("No check that ran has failed.\n")
 
 
-def test_a_run_resumes_at_the_step_that_failed_and_lists_the_earlier_steps(clone):
-    assert clone.check(status=1, second="false") == ["first", "second"]
-    assert "Ended second" not in clone.output
-    assert clone.check(resumes="yes") == ["second"]
-    assert "Passed earlier for this commit: check first" in clone.output.partition("in all")[2]
-    assert clone.check(resumes="yes") == []
+def test_a_step_that_skipped_a_part_has_not_passed():
+    output = bash("-c", SCRIPT, status=1, first="skip a part")
+    assert "Ended second" in output and output.endswith("because of a skip: check first\n")
 
 
-def test_without_a_request_all_steps_run_and_a_failure_replaces_a_success(clone):
-    clone.check()
-    assert clone.check(status=1, second="false") == ["first", "second"]
-    assert clone.check(resumes="yes") == ["second"]
-
-
-def test_a_step_that_skipped_a_part_runs_again(clone):
-    clone.check(status=1, first="skip a part")
-    assert clone.check(resumes="yes") == ["first"]
+def test_an_interruption_ends_the_script_even_if_the_step_handles_it():
+    assert "Began second" not in bash("-c", SCRIPT, status=130, first="kill -INT $$")
 
 
 def run_pytest(directory, *bodies):
@@ -99,23 +77,43 @@ def run_pytest(directory, *bodies):
 )
 @pytest.mark.heavy_after_first
 def test_a_step_passes_only_if_it_ran_every_test_that_applies(
-    clone, tmp_path_factory, reason, other_test, has_passed
+    tmp_path, reason, other_test, has_passed
 ):
     skip = f"skip({reason!r})"
-    command = run_pytest(tmp_path_factory.mktemp("tests"), skip, skip, other_test)
-    assert clone.check(status=int(not has_passed), first=command) == ["first", "second"]
-    assert f" 2 {reason}\n" in clone.output.partition("in all")[2]
-    assert clone.check(resumes="yes") == ([] if has_passed else ["first"])
+    command = run_pytest(tmp_path, skip, skip, other_test)
+    output = bash("-c", SCRIPT, status=int(not has_passed), first=command)
+    assert f" 2 {reason}\n" in output.partition("in all")[2]
 
 
-def test_another_commit_runs_all_steps(clone):
-    clone.check()
-    clone.commit()
-    assert clone.check(resumes="yes") == ["first", "second"]
+@pytest.fixture
+def platforms(tmp_path):
+    """A copy of .ci/platforms that only prints its commands."""
+    shutil.copytree(HERE / ".ci", tmp_path / ".ci")
+    with open(tmp_path / ".ci/steps", "a") as steps:
+        steps.write(ONLY_PRINT)
+    return tmp_path / ".ci/platforms"
 
 
-def test_changed_files_neither_use_nor_add_results(clone):
-    clone.check(second="touch new")
-    assert clone.check(resumes="yes") == ["first", "second"]
-    (clone.top / "new").unlink()
-    assert clone.check(resumes="yes") == ["second"]
+def test_a_group_runs_only_its_own_steps_and_goes_on_after_a_failure(platforms):
+    output = bash(platforms, "storage", status=1, FAILING="tools/tests/devices")
+    assert "check_gluster.py speed" in output and "mutate.py" not in output
+    assert re.findall("FAILED with status 1: (\\w+)", output.partition("\nSummary\n")[2]) == [
+        "heavy_tests"
+    ]
+
+
+@pytest.mark.parametrize("word", ["--resume", "clust", "cluster storage", ""])
+def test_an_unknown_group_runs_nothing(platforms, word):
+    assert bash(platforms, "bugs", word, status=2).startswith("Usage: ")
+
+
+def test_each_test_file_is_in_exactly_one_run_of_heavy_tests(platforms):
+    runs = re.findall(r"\+ python3 tools/tests -m (?:heavy)? (.*)", bash(platforms))
+
+    def includes(run, path):
+        ignored = re.findall(r"--ignore=(\S+)", run)
+        named = [word for word in run.split() if not word.startswith("-")] or ["."]
+        return any(map(path.is_relative_to, named)) and not any(map(path.is_relative_to, ignored))
+
+    for path in [HERE / "test_zs3.py", *HERE.glob("tools/tests/**/test_*.py")]:
+        assert sum(includes(run, path.relative_to(HERE)) for run in runs) == 1, path
