@@ -149,7 +149,6 @@ def open_node(args: argparse.Namespace) -> ManagedStore:
                 args.api.load_needed(args.api, bucket["settings"])
         undo.pop_all()  # success, so everything stays open
     args.api.shared_accounts = ClusterAccounts(cluster)
-    cluster.extensions = args.api.extensions
     add_steps(args.api)
     accept_handshakes(args.api)
     args.api.add_steps(RELOADED, functools.partial(revoke_secret, seal, args))

@@ -4,11 +4,12 @@ import json
 from collections.abc import Callable, Iterator
 
 from zs3 import Lock, S3Error
-from zs3_dist import PROTOCOL, Contact, Message, message, revision
+from zs3_dist import revision
 
 from ...server.accounts import Accounts, Uses
 from ..database.access_keys import ACCOUNTS, KEYS_BUCKET, USES, StoredKeys, differences, stamp_of
 from ..database.protections import bucket_settings
+from .abilities import EARLIER_RELEASE, ask_for_abilities
 from .cluster import ManagedCluster
 
 
@@ -81,22 +82,12 @@ def check_members(cluster: ManagedCluster) -> None:
 
 def find_obstacles(cluster: ManagedCluster) -> Iterator[str]:
     """Yield a sentence for each member that is not ready for stored keys."""
-    members = [*map(cluster.locate, cluster.log.members)]
-    answers = cluster.call_all("key_support", {}, members)
-    for node, address in members:
-        if not (answer := answers.get(node)):
-            if (cluster.known[node].protocol or PROTOCOL) < PROTOCOL:
-                yield f"{address} has an earlier release: upgrade it."
-            else:
-                yield f"{address} does not respond: start it, or use `zs3 nodes remove`."
-        elif not answer["encrypts"]:
+    for address, abilities in ask_for_abilities(cluster, cluster.log.members):
+        if abilities is None:
+            yield f"{address} does not respond: start it, or use `zs3 nodes remove`."
+        elif not abilities:
+            yield f"{address} {EARLIER_RELEASE}"
+        elif not abilities["encrypts"]:
             yield f"{address} would send it in clear text: remove its --cluster-encryption=off."
-        elif not answer["accepts"]:
+        elif "users" not in abilities["extensions"]:
             yield f"{address} lacks the extension users: run it from a bundle that has it."
-
-
-@message("key_support", {})
-def on_key_support(cluster: ManagedCluster, _: Contact, _fields: Message) -> Message:
-    """Say whether this node is ready for stored keys."""
-    encrypts = cluster.peers.transport.report([]) is not None
-    return {"encrypts": encrypts, "accepts": "users" in cluster.extensions}

@@ -40,8 +40,6 @@ from ..status.overview import Overview
 class ManagedCluster(PhasedCluster):
     """A node that explains its state, and compares its log and its metadata with its peers'."""
 
-    extensions: Collection[str] = ()  # the names of those that its server has loaded
-
     def __init__(
         self, own: Contact, log: ReplaceableLog, blocks: Blocks, peers: Connections
     ) -> None:

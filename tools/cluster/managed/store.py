@@ -30,9 +30,10 @@ from ...server.storage.versions import APPEND_ONLY, check_appendable
 from ..node.phased_cluster import phase_of
 from ..node.phases import UNOCCUPIED
 from ..status.cluster_status import ClusterStatus
+from .abilities import members_without
 from .batches import in_batches
 from .cluster import ManagedCluster
-from .configurations import SHARED_SECONDS, members_without, spread_configuration
+from .configurations import SHARED_SECONDS, spread_configuration
 from .dates import date_after_predecessor
 from .removal import answer_removal
 from .versions import StoredVersions

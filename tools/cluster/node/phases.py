@@ -113,8 +113,7 @@ PHASES: dict[str, Sequence[Phase]] = {
     "look": TRUSTED,  # send the end of the log, and missing entries (ReadIndex, PreVote)
     "propose": TRUSTED,  # get commands committed
     "reconfigure": (Phase.SERVING,),  # stop using the buckets' cached configurations
-    "key_support": TRUSTED,  # say whether this node is ready for stored access keys
-    "extensions": ALWAYS,  # name the extensions of its server
+    "abilities": ALWAYS,  # name the extensions of its server, and say whether it encrypts
     "copy": TRUSTED,  # offer a snapshot
     "remains": ALWAYS,  # offer the intact rows
     "hello": ALWAYS,  # describe this node
