@@ -183,10 +183,28 @@ def test_a_node_with_https_removes_itself(tmp_path):
     check_objects(nodes)
 
 
-@pytest.mark.heavy
-def test_a_node_of_the_last_release_is_listed_takes_blocks_and_is_told_how_to_leave(tmp_path):
+@pytest.fixture
+def release(tmp_path):
+    """The command that runs the last release without `zs3 nodes`."""
     unpack(RELEASES["2.0.0"], tmp_path / "release", "zs3.py", "zs3_dist.py", "tools")
-    release = program(CHANGED.format(QUICK_KEY), tmp_path / "release")
+    return program(CHANGED.format(QUICK_KEY), tmp_path / "release")
+
+
+@pytest.mark.heavy
+def test_a_node_that_has_left_rejoins_with_2_0_0_and_stays_after_its_upgrade(tmp_path, release):
+    nodes = fill(start_cluster(tmp_path, 3, PATIENT))
+    leaver = nodes[2]
+    nodes_command(nodes[0], "remove", address(leaver), "--yes")
+    assert leaver.process.wait(30) == 0
+    for command in release, Process.program:
+        leaver.stop()
+        leaver.program = command
+        leaver.start()
+        check_objects(nodes)
+
+
+@pytest.mark.heavy
+def test_a_node_of_2_0_0_is_listed_takes_blocks_and_is_told_how_to_leave(tmp_path, release):
     *nodes, leaver = start_cluster(tmp_path, 3, PATIENT)
     old = type("Old", (Process,), {"program": release})(tmp_path / "old", PATIENT, bootstrap=leaver)
     old.members(4)
