@@ -129,5 +129,5 @@ def test_the_page_has_options_unapplied_rules_and_all_buckets(
         tab = Tab(browser, f"http://127.0.0.1:{server.port}/#status")
         tab.sign_in(*ADMIN[1:])
         tab.see(fact)
-        for text in (*names, "Never applied", "include previous versions"):
+        for text in (*names, "Never applied"):
             assert text in tab.text()

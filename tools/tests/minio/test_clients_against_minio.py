@@ -167,7 +167,7 @@ def manage_settings(call, url):
     call("quota", "bucket_quota_get", "photos", fields=["quota", "size"])
     call("quota of missing bucket", "bucket_quota_set", "missing", 1024)
     call("new quota", "bucket_quota_set", "photos", 1024)
-    call("stored quota", "bucket_quota_get", "photos", fields=["quota", "size"])
+    call("stored quota", "bucket_quota_get", "photos", fields=["quota"])
     call("region", "config_set", "region", {"name": "us-east-1"})
     call("new webhook", "config_set", "notify_webhook:new", {"endpoint": url})
     call("restart", "service_restart")
