@@ -15,7 +15,6 @@ from tools.tests.console.pages import SCRIPT, settle
 from tools.tests.console.situations import content_md5, set_versioning
 from tools.tests.console.visits import Visit
 
-pytestmark = pytest.mark.slow
 DELETE = "Delete previous versions"
 DISCARD = "Discard incomplete uploads"
 
@@ -58,6 +57,7 @@ def choose_all(user):
     user.tab.run("document.querySelectorAll('dialog input').forEach(box => box.click())")
 
 
+@pytest.mark.slow
 def test_each_folder_has_a_bar_with_its_three_figures(visit, root):
     set_versioning(root, "Enabled")
     put_versions(root, "big/sub/a", 400, 200)
@@ -84,6 +84,7 @@ def test_each_folder_has_a_bar_with_its_three_figures(visit, root):
     assert user.tab.run("location.hash") == "#/docs/big/"
 
 
+@pytest.mark.slow
 def test_an_application_key_sees_the_figures_but_no_button(visit, root):
     set_versioning(root, "Enabled")
     put_versions(root, "a", 10, 20)
@@ -92,6 +93,7 @@ def test_an_application_key_sees_the_figures_but_no_button(visit, root):
     assert DELETE not in text
 
 
+@pytest.mark.slow
 def test_only_the_previous_versions_of_the_folder_are_deleted(visit, root):
     set_versioning(root, "Enabled")
     for key in "f/a", "f/sub/gone", "f/odd\x01", "f2/a":
@@ -128,6 +130,7 @@ def test_a_version_that_becomes_current_after_the_last_check_stays(visit, root, 
     assert stored(root) == [("a", 10), ("b", 2)]
 
 
+@pytest.mark.slow
 def test_locked_versions_are_left_out_of_the_count_and_stay(visit, root):
     root.on_bucket("PUT", headers={"x-amz-bucket-object-lock-enabled": "true"}).ok()
     until = {"x_amz_object_lock_retain_until_date": "2099-06-15T12:00:00Z"}
@@ -142,6 +145,7 @@ def test_locked_versions_are_left_out_of_the_count_and_stay(visit, root):
     assert stored(root) == [("a", 8), ("a", 2), ("a", 1)]
 
 
+@pytest.mark.slow
 def test_only_uploads_that_have_long_been_idle_are_chosen_by_default(visit, root, docs_server):
     old = begin_upload(root, "f/old", 10)
     for path in Path(docs_server.data_dir, zs3.UPLOADS, "docs", old).iterdir():
@@ -190,6 +194,7 @@ def stored_quota(root):
     return json.loads(root.request("GET", "/_zs3/quota", {"bucket": "docs"}).ok().body)["stored"]
 
 
+@pytest.mark.slow
 def test_settings_set_show_and_remove_a_quota(with_usage):
     root, visit = with_usage
     user = visit("docs/")
@@ -205,12 +210,14 @@ def test_settings_set_show_and_remove_a_quota(with_usage):
     assert stored_quota(root) is None
 
 
+@pytest.mark.slow
 def test_settings_say_what_a_quota_needs(visit):
     user = visit("docs/")
     user.click("Settings")
     assert "To set a quota here, start zs3 with --extension=usage." in user.dialog()
 
 
+@pytest.mark.slow
 def test_an_admin_finds_what_fills_a_quota_and_frees_it(with_usage):
     root, visit = with_usage
     set_versioning(root, "Enabled")
