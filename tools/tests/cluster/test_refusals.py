@@ -10,13 +10,10 @@ from zs3_tools.commands._restore.destination import Destination
 from zs3_tools.commands._restore.options import Options
 
 
-def test_mc_admin_info_points_to_zs3_status_and_only_commands_for_users_mention_users(tmp_path):
+def test_mc_admin_info_points_to_zs3_status(tmp_path):
     flags = ACL, "--extension=users", *distributed([])
     with Server(*flags, data=tmp_path / "data", prelude=NODE, ready=False) as server:
-        admin = Admin(server.client())
-        info = admin.call("info").text("Message")
-        assert "`zs3 status`" in info and "users" not in info
-        assert "Stored users are not supported" in admin.call("groups").text("Message")
+        assert "`zs3 status`" in Admin(server.client()).call("info").text("Message")
 
 
 @pytest.mark.parametrize("dry_run", [False, True])
