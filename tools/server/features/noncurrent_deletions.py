@@ -28,7 +28,7 @@ def spare_current_version(request: Request, change: Callable[..., Any], *argumen
             raise S3Error("PreconditionFailed", Condition=ONLY_NONCURRENT)
 
     condition: Condition = arguments[0]
-    return change(condition._replace(guards=(*condition.guards, check)))
+    return change(condition._replace(checks=(*condition.checks, check)))
 
 
 def _current_version(store: Store, bucket: str, key: str) -> str:
