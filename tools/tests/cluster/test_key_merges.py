@@ -9,7 +9,13 @@ import pytest
 
 from tools.tests.cluster.disks import Disk
 from tools.tests.cluster.machines import start
-from zs3_tools.cluster.database.access_keys import ACCOUNTS, KEYS_BUCKET, StoredKeys, differences
+from zs3_tools.cluster.database.access_keys import (
+    ACCOUNTS,
+    KEYS_BUCKET,
+    StoredKeys,
+    differences,
+    with_disabled_keys,
+)
 from zs3_tools.cluster.merging.access_keys import merge_keys
 from zs3_tools.server.accounts import MAX_REVISIONS, Accounts, Group, ServiceAccount, User
 
@@ -131,6 +137,12 @@ def test_a_node_from_another_cluster_adds_its_keys_and_changes_none():
     )
     merged = merge_keys(ours, theirs, True).accounts
     assert merged.users == theirs.accounts.users | {"new": User("new-secret", ["readonly"])}
+
+
+def test_a_loss_also_disables_the_service_accounts_of_an_admin_who_is_not_stored():
+    accounts = Accounts(service_accounts={"job": ServiceAccount("job-secret", "admin")})
+    after = StoredKeys.parse(with_disabled_keys(StoredKeys(accounts).text()))
+    assert not after.accounts.service_accounts["job"].is_enabled
 
 
 # --- Whole nodes ---

@@ -2,15 +2,18 @@
 
 import re
 import shutil
+from types import SimpleNamespace
 
 import pytest
 
 import zs3_dist
 from support.patches import patch_cluster
+from tools.tests.cluster.machines import Wire
 from tools.tests.cluster.removal_histories import History
 from zs3 import S3Error
 from zs3_dist import Room
 from zs3_tools.cluster.database.set_aside import new_aside_directory, saved_files
+from zs3_tools.commands import nodes
 
 
 def refusal(cluster, asked, node, **query):
@@ -65,6 +68,34 @@ def test_a_canceled_node_gets_its_blocks_back_and_stays_after_a_restart(sites):
     assert cluster.holders() == before
     cluster.launch("n1")
     assert not cluster.run(20, lambda: cluster.stopped)
+
+
+def test_the_command_fails_if_another_admin_cancels_the_handover(sites, monkeypatch, capsys):
+    cluster = sites("--")
+
+    def removal(method, **query):
+        if method == "GET":
+            cluster.removal("n1", "DELETE", "n1:9000")
+        return cluster.removal("n0", method, **query)
+
+    connection = SimpleNamespace(status=lambda: {"cluster": cluster.ping("n0")}, removal=removal)
+    monkeypatch.setattr(nodes, "AdminClient", lambda _: connection)
+    assert nodes.main(["remove", "n1:9000", "--yes"]) == 1
+    assert "has been canceled" in capsys.readouterr().err
+
+
+def test_a_copy_of_a_leaving_node_joins_as_a_new_node_and_stays(sites):
+    cluster = sites("--")
+    cluster.remove_node("n0", "n1:9000", confirmed="true")
+    cluster.stop("n1")
+    cluster.replace("copy", cluster.copy("n1"))
+    cluster.remove_id("copy")
+    cluster.launch("n1")
+    cluster.zones["copy"] = ""
+    cluster.launch("copy")
+    assert not cluster.ping("copy")["nodes"][0]["leaving"]
+    wait_until_left(cluster, "n1")
+    assert cluster.stopped == ["n1"] and cluster.ping("copy")["joined"]
 
 
 def test_a_node_with_its_own_id_in_forget_says_how_to_cancel(sites):
@@ -214,6 +245,18 @@ def test_a_node_that_another_member_reaches_is_not_removed(sites):
     assert "responds to n1:9000" in refusal(cluster, "n0", "n2:9000")
 
 
+def test_a_node_that_rejects_the_messages_is_not_taken_for_dead(sites, monkeypatch):
+    cluster = sites("---")
+    cluster.stop("n2")
+    deliver = Wire.deliver
+
+    def deliver_or_reject(wire, question, to):  # as a much older or newer release would
+        return zs3_dist.Reply(400) if to.address == "n2:9000" else deliver(wire, question, to)
+
+    monkeypatch.setattr(Wire, "deliver", deliver_or_reject)
+    assert "cannot talk to it" in refusal(cluster, "n0", "n2:9000")
+
+
 @pytest.mark.parametrize("search_seconds", [-1, 60])
 def test_a_node_with_the_only_copy_of_a_block_is_not_removed(sites, monkeypatch, search_seconds):
     cluster = sites("---", "--replicas=1")
@@ -251,6 +294,20 @@ def test_only_a_whole_address_or_eight_digits_name_a_node(sites):
         assert "No node has that" in refusal(cluster, "n0", name, confirmed="true")
     for name in "N1:9000", identity[:8].upper(), identity:
         assert cluster.removal("n0", "GET", name)["id"] == identity
+
+
+def test_an_address_that_two_members_have_had_names_neither(sites):
+    cluster = sites("---")
+    moved, dead = (cluster.ping(name)["id"] for name in ("n1", "n2"))
+    lose(cluster, "n2")
+    cluster.stop("n1")
+    (cluster.folder / "n1").rename(cluster.folder / "n2")
+    cluster.launch("n2")
+    cluster.run(15)
+    message = refusal(cluster, "n0", "n2:9000", confirmed="true")
+    assert "Several nodes match" in message and moved in message and dead in message
+    assert cluster.remove_node("n0", dead) == "removed"
+    assert cluster.objects("n2") == cluster.written
 
 
 # --- Generated histories ---
