@@ -15,6 +15,7 @@ To replace a dead node, such as 10.0.0.3:9000:
        zs3 --distributed --data-dir=/var/lib/zs3 --advertise=10.0.0.4:9000 \\
          --bootstrap=10.0.0.1:9000,10.0.0.2:9000
   3. Repeat `zs3 nodes` until it lists the new node, and says that the cluster is complete.
+  4. If an application's env file has the dead node's address, change its AWS_ENDPOINT_URL.
 
 To replace a node that still works, start the new node first, and send the old node's clients
 elsewhere. When you remove the old node, it hands over its blocks, and then stops. It continues if
@@ -72,7 +73,8 @@ def list_nodes(client: AdminClient) -> tuple[Json, list[str]]:
     cluster = cluster_of(client)
     if not cluster["nodes"][0]["member"]:
         raise ServerError(
-            f"{client.url} is not a member of a cluster, so ask another node. {cluster['waiting']}"
+            f"{client.url} is not a member of a cluster. If it has just started, try again in a few"
+            f" seconds. Otherwise, ask another node. {cluster['waiting']}".rstrip()
         )
     result = {name: cluster[name] for name in ("complete", "problems", "nodes")}
     return result, [*table_lines(cluster), "", *summary_lines(cluster)]

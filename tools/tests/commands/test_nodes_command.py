@@ -89,6 +89,13 @@ def test_a_standalone_server_has_no_nodes(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_node_that_has_not_joined_yet_says_to_try_again(tmp_path):
+    flags = "--distributed", f"--bootstrap=127.0.0.1:{reserve_port()}"
+    with Server(*flags, data=tmp_path / "data") as server:
+        assert "try again in a few seconds" in nodes_command(server, status=1).stderr
+
+
+@pytest.mark.slow
 def test_only_an_admin_lists_or_removes_nodes(tmp_path):
     others = [("writer", "wanda", "wanda-secret"), ("admin@photos", "tenant", "tenant-secret")]
     acl = ",".join(["admin:minioadmin:minioadmin", *map(":".join, others)])
