@@ -69,6 +69,16 @@ def test_a_key_is_edited_and_rotated_and_only_the_changed_fields_are_sent(browse
     assert [outcome(port, old), outcome(port, new)] == ["SignatureDoesNotMatch", "ok"]
 
 
+def test_on_a_phone_the_last_use_has_a_label_and_the_buttons_fit(browser, port):
+    new_key(port, "app")
+    tab = users_page(browser, port)
+    screen = {"width": 320, "height": 667, "deviceScaleFactor": 1, "mobile": True}
+    tab.call("Emulation.setDeviceMetricsOverride", **screen)
+    cell = "document.querySelector('.last-used:not(:empty)')"
+    tab.wait(f"getComputedStyle({cell}, '::before').content.includes('Last used')")
+    assert tab.run("document.documentElement.scrollWidth") == screen["width"]
+
+
 @pytest.mark.heavy
 def test_a_new_key_can_expire_and_gets_the_https_address(browser, tmp_path):
     certificate = pytest.importorskip("trustme").CA().issue_cert("s3.example.test")
