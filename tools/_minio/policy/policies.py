@@ -6,7 +6,8 @@ API need no Resource. decisions.py has the differences in what a statement means
 
 import functools
 import re
-from collections.abc import Iterator, Sequence
+from collections import ChainMap
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from zs3 import S3Error
@@ -78,9 +79,9 @@ BUILT_IN_POLICIES = {
 }
 
 
-def with_built_in(stored: dict[str, Document]) -> dict[str, Document]:
+def with_built_in(stored: dict[str, Document]) -> Mapping[str, Document]:
     """Return the stored policies, and the built-in policies that they don't replace."""
-    return BUILT_IN_POLICIES | stored
+    return ChainMap(stored, BUILT_IN_POLICIES)
 
 
 def with_user_name(statement: Any, patterns: list[str], user: str) -> list[str]:

@@ -5,12 +5,20 @@ from collections.abc import Iterator
 
 from zs3 import VERSIONING, Settings, Store, iso_date, unix_time
 
-from ..._minio.policy.presets import PRESETS, Scope, scope_of
+from ..._minio.policy.presets import Scope, scope_of
 from ...server.accounts import Accounts
 from ...server.storage.clock import DAY_SECONDS
+from ...server.storage.nodes import node_of
 from ...server.storage.versions import SUSPENDED
-from .identities import combined_policy, expiration_of, inactive_reason, policies_of, policy_names
-from .operations import Call, Json, policy_holders
+from .identities import (
+    append_only_presets,
+    combined_policy,
+    expiration_of,
+    inactive_reason,
+    policies_of,
+    policy_names,
+)
+from .operations import Call, Json
 
 WARNING_DAYS = 7  # before a key expires
 IN_USE_DAYS = 35  # after its last use, a key counts as being in use, so a monthly job's key does
@@ -96,23 +104,21 @@ def list_keys(accounts: Accounts, call: Call) -> Json:
 
 def suspended_buckets(accounts: Accounts, store: Store) -> Iterator[str]:
     """Yield a problem for each bucket to which a stored append-only key cannot write."""
-    writers: dict[str, list[str]] = {}  # by bucket
-    for name, document in accounts.policies.items():
-        if (scope := scope_of(document)) and PRESETS[scope.preset].needs_versioning:
-            holders = policy_holders(accounts, name)
-            members = [
-                each for group in holders["groups"] for each in accounts.groups[group].members
-            ]
-            for bucket in scope.buckets:
-                writers.setdefault(bucket, []).extend([*holders["users"], *members])
-    enabled = {name for name, user in accounts.users.items() if user.is_enabled}
-    for info in store.list_buckets() if writers else ():
-        names = sorted(enabled.intersection(writers.get(info.name, ())))
-        if names and info.settings.get(VERSIONING) == SUSPENDED:
+    can_list = accounts.users and not node_of(store).unready_reason()
+    for info in store.list_buckets() if can_list else ():
+        if info.settings.get(VERSIONING) != SUSPENDED:
+            continue
+        if names := [name for name in sorted(accounts.users) if appends(accounts, name, info.name)]:
             yield (
                 f"Versioning is suspended in the bucket {info.name}, so these append-only keys"
                 f" cannot write to it: {', '.join(names)}. Enable versioning, or disable them."
             )
+
+
+def appends(accounts: Accounts, user: str, bucket: str) -> bool:
+    """Return whether an enabled user has an append-only preset for a bucket."""
+    scopes = append_only_presets(accounts, user)
+    return accounts.users[user].is_enabled and any(bucket in scope.buckets for scope in scopes)
 
 
 def expiring_keys(rows: list[Json], now: float) -> Iterator[str]:
