@@ -11,8 +11,18 @@ from ports import reserve_port
 from support.browser import Browser, Tab
 from support.corruption import find_file, flip_bit
 from support.eviction import copy_in
-from support.servers import ACL, NODE, Server, distributed, run_zs3, wait_for_peers, wait_until
+from support.servers import (
+    ACL,
+    CHANGED,
+    NODE,
+    Server,
+    distributed,
+    run_zs3,
+    wait_for_peers,
+    wait_until,
+)
 from support.signatures import ADMIN, READER
+from support.usage import PATIENT_REPORTS
 from tools.tests.console.situations import set_versioning
 
 pytestmark = pytest.mark.slow
@@ -65,7 +75,7 @@ def test_an_admin_sees_sizes_facts_and_problems(
         f"--mirror=http://alice:hunter2@127.0.0.1:{reserve_port()}",
         f"--events=http://127.0.0.1:{reserve_port()}/",
     )
-    with Server(*flags, data=tmp_path / "data") as server:
+    with Server(*flags, data=tmp_path / "data", prelude=CHANGED.format(PATIENT_REPORTS)) as server:
         with contextlib.closing(server.client("photos")) as s3:
             s3.put(MARKUP, bytes(1500)).ok()
         flip_bit(next((server.data / "photos").iterdir()))

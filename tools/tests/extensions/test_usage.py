@@ -17,7 +17,7 @@ from support.client import Answer, Client, head_bytes, http_chunked, race, signe
 from support.loop_disks import loop_disk
 from support.servers import ACL, CHANGED, Server, distributed, run_zs3, wait_for_peers, wait_until
 from support.signatures import ADMIN, READER
-from support.usage import EXACT_SECONDS, NO_REST, PATIENT_UPLOADS, stored_count
+from support.usage import EXACT_SECONDS, NO_REST, PATIENT_REPORTS, PATIENT_UPLOADS, stored_count
 from support.versions import id_of, set_versioning, versions
 from zs3_tools.extensions._usage.counts import Count
 
@@ -411,11 +411,11 @@ def test_an_upload_waits_for_a_new_count_unless_the_last_count_was_slow(
 
 
 @pytest.mark.slow
-def test_a_small_bucket_is_recounted_soon_after_one_slow_count(tmp_path: Path) -> None:
+def test_a_report_recounts_a_small_bucket_even_after_a_slow_count(tmp_path: Path) -> None:
     store_count(tmp_path, size=0, seconds=0.15)
     (tmp_path / "data/photos/k").write_bytes(b"1")
-    with serve(tmp_path) as server:
-        wait_until(lambda: numbers(server, "photos") == (1, 1), EXACT_SECONDS)
+    with serve(tmp_path, change=PATIENT_REPORTS) as server:
+        assert numbers(server, "photos") == (1, 1)
 
 
 @pytest.mark.slow

@@ -14,6 +14,10 @@ PATIENT_UPLOADS = f"""
 import importlib
 package = "zs3_tools.extensions"
 importlib.import_module(package + "._usage.quota").MAX_PAUSE_SECONDS = {EXACT_SECONDS}"""
+# With this prelude, a report waits for the recount of its small buckets, even on a slow machine.
+PATIENT_REPORTS = f"""
+import importlib
+importlib.import_module("zs3_tools.extensions._usage.counts").MAX_WAIT_SECONDS = {EXACT_SECONDS}"""
 # A node does not count again while it rests after a count. With this prelude, it never rests.
 NO_REST = 'importlib.import_module(package + "._usage.counts").REST_FACTOR = 0'
 
