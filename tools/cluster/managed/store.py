@@ -24,6 +24,7 @@ from zs3_dist import (
     subjects,
 )
 
+from ...server.features.noncurrent_deletions import NoncurrentCheck
 from ...server.serving.jobs import run_job, start_thread
 from ...server.storage.store import NEEDS, QUOTA
 from ...server.storage.versions import APPEND_ONLY, check_appendable
@@ -78,6 +79,13 @@ class ManagedStore(DistributedStore):
 
     def _date_after_predecessor(self, bucket: str, key: str, value: Value) -> None:
         date_after_predecessor(self.cluster, bucket, key, value)
+
+    def _deletion(self, bucket: str, key: str, version: str, condition: zs3.Condition) -> Message:
+        fields = super()._deletion(bucket, key, version, condition)
+        for check in condition.checks:
+            if isinstance(check, NoncurrentCheck):
+                fields["latest"] = check.latest
+        return fields
 
     def delete_objects(self, bucket: str, wanted: Sequence[zs3.Deletion]) -> list[Outcome]:
         """Delete objects or versions, with several commands if they are large."""

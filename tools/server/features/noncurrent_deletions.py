@@ -19,22 +19,36 @@ def spare_current_version(request: Request, change: Callable[..., Any], *argumen
     """
     if request.operation != "DeleteObject":
         return change(*arguments)
-    version = request.query.get("versionId")
-
-    def check(found: ObjectInfo | None) -> None:
-        if found is None:  # also for a delete marker
-            raise S3Error("NoSuchKey", Key=request.key)
-        if not version or version == _current_version(request.store, request.bucket, request.key):
-            raise S3Error("PreconditionFailed", Condition=ONLY_NONCURRENT)
-
+    version = request.query.get("versionId", "")
+    check = NoncurrentCheck(request.store, request.bucket, request.key, version)
     condition: Condition = arguments[0]
     return change(condition._replace(checks=(*condition.checks, check)))
 
 
-def _current_version(store: Store, bucket: str, key: str) -> str:
-    """Return the ID of a key's current version, or "". The store may be a view of any version."""
-    if files := store.local_files:  # the key is locked, and Versions.find may need that lock
-        info = files.find(bucket, key, files.stat)
-        return info.headers.get(VERSION_ID, NULL) if info else ""
-    latest = store.versions.find(bucket, key, "")
-    return latest.id if latest else ""
+class NoncurrentCheck:
+    """The check of one deletion.
+
+    A cluster locks no key, so it applies the deletion only if `latest` is still the latest version.
+    """
+
+    def __init__(self, store: Store, bucket: str, key: str, version: str) -> None:
+        self.latest = ""  # in a cluster, the name of the key's latest version at the last check
+        self._store = store  # may be a view of any version
+        self._bucket = bucket
+        self._key = key
+        self._version = version
+
+    def __call__(self, found: ObjectInfo | None) -> None:
+        if found is None:  # also for a delete marker
+            raise S3Error("NoSuchKey", Key=self._key)
+        if not self._version or self._version == self._current_version():
+            raise S3Error("PreconditionFailed", Condition=ONLY_NONCURRENT)
+
+    def _current_version(self) -> str:
+        """Return the ID of the key's current version, or ""."""
+        if files := self._store.local_files:  # the key is locked, and Versions.find may need that
+            info = files.find(self._bucket, self._key, files.stat)
+            return info.headers.get(VERSION_ID, NULL) if info else ""
+        latest = self._store.versions.find(self._bucket, self._key, "")
+        self.latest = latest.mark if latest else ""
+        return latest.id if latest else ""

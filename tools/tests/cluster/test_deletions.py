@@ -7,6 +7,7 @@ from support.cluster_logs import NODES, commit, content, erase, etags, new_log, 
 from support.stores import raises, stored
 from zs3 import VersionName
 from zs3_tools.cluster.database.replaceable_log import finish_swap
+from zs3_tools.server.features.noncurrent_deletions import NoncurrentCheck
 
 
 @pytest.fixture
@@ -31,6 +32,19 @@ def test_a_deletion_spares_other_versions_and_an_object_that_fails_its_condition
         store.delete_object("bucket", "k", zs3.Condition(if_match=old.etag))
     store.delete_object("bucket", "k", zs3.NO_CONDITION, old.headers[zs3.VERSION_ID])
     assert sizes(store) == [2]
+
+
+def test_a_deletion_of_a_noncurrent_version_spares_it_if_it_becomes_current_meanwhile(store):
+    store.versions.set_state("bucket", zs3.ENABLED)
+    old, new = (stored(store, body).headers[zs3.VERSION_ID] for body in (b"1", b"22"))
+
+    def delete_newer(_):
+        store.delete_object("bucket", "k", zs3.NO_CONDITION, new)
+
+    checks = NoncurrentCheck(store, "bucket", "k", old), delete_newer
+    with raises("PreconditionFailed"):
+        store.delete_object("bucket", "k", zs3.Condition(checks=checks), old)
+    assert sizes(store) == [1]
 
 
 def test_a_batch_that_repeats_a_key_checks_each_condition(store):
