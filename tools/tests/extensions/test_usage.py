@@ -411,6 +411,28 @@ def test_an_upload_waits_for_a_new_count_unless_the_last_count_was_slow(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("way", ["object", "batch", "upload"])
+def test_freed_space_is_usable_at_once_even_if_the_last_count_was_slow(
+    tmp_path: Path, way: str
+) -> None:
+    store_count(tmp_path, size=1024, seconds=5)
+    (tmp_path / "data/photos/old").write_bytes(bytes(1024))
+    with (
+        Server(ACL, "--extension=usage", "--quota=photos=1K", data=tmp_path / "data") as server,
+        contextlib.closing(server.client("photos")) as s3,
+    ):
+        assert is_full(s3.put("k", b"1"))
+        if way == "object":
+            s3.delete("old").ok()
+        elif way == "batch":
+            s3.delete_objects(["old"]).ok()
+        else:
+            (tmp_path / "data/photos/old").unlink()
+            s3.on_key("DELETE", "big", {"uploadId": s3.create_upload("big")}).ok()
+        assert not is_full(s3.put("k", b"1"))
+
+
+@pytest.mark.slow
 def test_a_report_recounts_a_small_bucket_even_after_a_slow_count(tmp_path: Path) -> None:
     store_count(tmp_path, size=0, seconds=0.15)
     (tmp_path / "data/photos/k").write_bytes(b"1")

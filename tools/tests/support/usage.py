@@ -29,10 +29,10 @@ def stored_count(data, bucket):
     def read():
         with contextlib.suppress(FileNotFoundError, ValueError):  # it is being written
             found.append(json.loads((data / ".usage" / bucket).read_text().partition("\n")[0]))
-        return found
+        return found and found[-1]["at"]  # a deletion or a claim also creates the file
 
     wait_until(read)
-    return found[0]
+    return found[-1]
 
 
 def folder_usage(s3, prefix="", **parameters):
