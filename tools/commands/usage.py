@@ -12,6 +12,7 @@ import shlex
 import sys
 from collections.abc import Iterator
 from typing import Any
+from urllib.parse import quote
 
 from zs3 import MAX_KEY_BYTES, is_bucket_name
 
@@ -28,6 +29,7 @@ LOG_SECONDS = 10.0  # between lines of progress, if they don't go to a terminal
 HEADINGS = "total", "current", "noncurrent", "incomplete"
 COLUMN_CHARS = 13
 RULE_DAYS = 30
+MC_SOURCE = "the package minio-client on conda-forge"  # Debian's package mc is another program
 UNSAFE_PATH = re.compile(r"/\.{0,2}/|\\")  # what mc may shorten, as if it were a file's path
 
 type Usage = dict[str, Any]  # the result of GET /bucket?zs3-usage
@@ -174,18 +176,26 @@ def freeing_commands(usage: Usage) -> Iterator[tuple[str, str]]:
         )
 
 
+def can_be_freed(usage: Usage) -> bool:
+    """Return whether a place has noncurrent versions that are not locked, or uploads."""
+    total = Figures.from_json(usage["total"])
+    locked = Figures.from_json(usage["forecast"]["locked"])
+    return bool(total.uploads or total.noncurrent > locked.noncurrent)
+
+
 def advice_lines(url: str, usage: Usage) -> Iterator[str]:
-    """Yield the commands that free the space of one bucket or folder."""
+    """Yield the ways to free the space of one bucket or folder."""
+    if can_be_freed(usage):
+        yield ""
+        yield "To free space, sign in to the web console as an admin:"
+        yield f"  {url}/#/{quote(place_of(usage))}?space"
     commands = list(freeing_commands(usage))
-    if not commands:
+    if not commands or not usage["prefix"].isprintable() or UNSAFE_PATH.search(place_of(usage)):
         return
     yield ""
-    if not usage["prefix"].isprintable() or UNSAFE_PATH.search(place_of(usage)):
-        yield "MinIO's client could mistake this folder for another, so use the web console."
-        return
-    yield "To free space, point MinIO's client at this server, with an admin's credentials:"
-    # An alias that the user already has could lead to another server.
-    yield f"  export MC_HOST_zs3={shlex.quote(url.replace('//', '//ACCESS_KEY:SECRET_KEY@'))}"
+    yield f"With MinIO's client ({MC_SOURCE}), first fill in an admin's credentials:"
+    # An alias that the user already has could lead to another server. A secret needs the quotes.
+    yield f"  export MC_HOST_zs3='{url.replace('//', '//ACCESS_KEY:SECRET_KEY@')}'"
     for purpose, command in commands:
         yield purpose
         yield f"  {command}"
@@ -207,9 +217,9 @@ def screen_lines(report: dict[str, Any], is_named: bool) -> Iterator[str]:
             yield from (f"  {line}" for line in lines)
     if is_named:
         yield from advice_lines(report["url"], buckets[0])
-    elif any(any(freeing_commands(usage)) for usage in buckets):
+    elif any(can_be_freed(usage) or any(freeing_commands(usage)) for usage in buckets):
         yield ""
-        yield "`zs3 usage BUCKET` shows more folders, and the commands that free space."
+        yield "`zs3 usage BUCKET` shows more folders, and how to free space."
 
 
 def main(arguments: list[str]) -> int:

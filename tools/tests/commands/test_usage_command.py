@@ -15,7 +15,7 @@ from support.usage import figures, folder_usage, noncurrent_days, set_rules
 from support.versions import set_versioning
 from zs3_tools.program.commands import run_command
 
-ADMIN = "admin", "owner", "owners-secret"
+ADMIN = "admin", "owner", "owner&s-$ecret"
 ACL = f"--acl={':'.join(ADMIN)}"
 needs_mc = pytest.mark.skipif(not shutil.which("mc"), reason="MinIO's client is not installed")
 
@@ -133,7 +133,16 @@ def test_the_printed_commands_undelete_no_locked_object(server, zs3, tmp_path):
 def test_no_command_is_printed_for_a_folder_that_mc_could_mistake(server, zs3):
     with backups(server, "mistaken", "a/"):
         text = zs3("usage", server.port, "mistaken/a//")[1]
-    assert "6.0 KiB" in text and "mc rm" not in text and "web console" in text
+    assert "6.0 KiB" in text and "mc rm" not in text and "/#/mistaken/a//?space\n" in text
+
+
+def test_an_owner_without_mc_gets_the_consoles_address_and_the_name_of_the_package(server, zs3):
+    with backups(server, "linked", "a b?#") as s3:
+        text = zs3("usage", server.port, "linked/a b?#")[1]
+        assert f"  http://127.0.0.1:{server.port}/#/linked/a%20b%3F%23/?space\n" in text
+        assert "minio-client" in text
+        s3.put("tidy/file", b"1").ok()
+        assert "free space" not in zs3("usage", server.port, "linked/tidy")[1]
 
 
 def test_the_status_remarks_on_versions_that_pile_up_until_a_rule_expires_them(server, zs3):
