@@ -136,6 +136,13 @@ def test_no_command_is_printed_for_a_folder_that_mc_could_mistake(server, zs3):
     assert "6.0 KiB" in text and "mc rm" not in text and "/#/mistaken/a//?space\n" in text
 
 
+@pytest.mark.parametrize(("bucket", "folder"), [("slashed", "a\\b"), ("tabbed", "a\tb")])
+def test_no_command_is_printed_for_a_backslash_or_a_control_character(server, zs3, bucket, folder):
+    with backups(server, bucket, folder):
+        text = zs3("usage", server.port, f"{bucket}/{folder}")[1]
+    assert "6.0 KiB" in text and "mc rm" not in text
+
+
 def test_an_owner_without_mc_gets_the_consoles_address_and_the_name_of_the_package(server, zs3):
     with backups(server, "linked", "a b?#") as s3:
         text = zs3("usage", server.port, "linked/a b?#")[1]

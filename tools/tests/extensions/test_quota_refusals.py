@@ -74,6 +74,22 @@ def test_a_key_for_one_folder_learns_only_the_limit(full):
     assert answer.text("Message") == f"{LIMIT} {ASK}" and answer.text("Used") is None
 
 
+@pytest.mark.parametrize("action", ["s3:ListBucketVersions", "s3:ListBucketMultipartUploads"])
+def test_a_key_that_may_not_list_everything_learns_only_the_limit(full, action):
+    deny = {"Effect": "Deny", "Principal": "*", "Action": action, "Resource": "arn:aws:s3:::photos"}
+    with contextlib.closing(add_key(full, "laptop")) as s3:
+        full.on_bucket("PUT", "policy", json.dumps({"Statement": [deny]}).encode()).ok()
+        assert s3.put("more", bytes(400)).text("Message") == f"{LIMIT} {ASK}"
+
+
+def test_the_console_shows_a_key_for_one_folder_no_quota(root):
+    query = {"list-type": "2", "prefix": "phone/"}
+    headers = {"x-zs3-permissions": "1"}
+    assert root.on_bucket("GET", query, headers=headers).ok().headers["x-zs3-quota"] == "1000"
+    with contextlib.closing(add_key(root, "phone", prefix="phone")) as s3:
+        assert "x-zs3-quota" not in s3.on_bucket("GET", query, headers=headers).ok().headers
+
+
 def test_anonymous_and_presigned_uploads_learn_no_number(server, full):
     allow = {"Effect": "Allow", "Principal": "*", "Action": "s3:*"}
     resources = {"Resource": ["arn:aws:s3:::photos", "arn:aws:s3:::photos/*"]}

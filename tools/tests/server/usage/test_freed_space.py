@@ -98,6 +98,21 @@ def test_a_copied_file_ages_from_the_sweep_that_will_find_it(disk):
     assert day == figures([5])
 
 
+@pytest.mark.parametrize(
+    ("condition", "covers_all"),
+    [
+        ("<Prefix>logs/</Prefix>", True),
+        ("<Prefix>logs/old/</Prefix>", False),
+        ("<Tag><Key>old</Key><Value>yes</Value></Tag>", False),
+        ("<ObjectSizeGreaterThan>700</ObjectSizeGreaterThan>", False),
+    ],
+)
+def test_a_rule_for_some_versions_does_not_cover_a_folder(disk, condition, covers_all):
+    set_rules(disk, f"<Filter>{condition}</Filter>{noncurrent_days(4)}")
+    forecast = folder_usage(disk, "logs/", forecast="true")["forecast"]
+    assert forecast["noncurrent_rule"] == covers_all
+
+
 @pytest.mark.slow
 def test_a_read_only_server_frees_nothing(tmp_path):
     with (
