@@ -29,7 +29,9 @@ SETTINGS = {
     "object-lock": "Object Lock",
     zs3.VERSIONING: "versioning",
 }
-CHECK_KEYS = "  Repeat every removal, rotation and edit since, and add newer keys: see `zs3 users`."
+CHECK_KEYS = (
+    "  Remove or rotate any that you have revoked since, and add newer keys again: see `zs3 users`."
+)
 
 
 def backups_since(backup: str, manifest: Manifest) -> dict[str, Manifest]:

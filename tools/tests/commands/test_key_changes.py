@@ -302,7 +302,7 @@ def test_the_status_warns_only_of_a_key_that_is_in_use_and_expires_within_a_week
     assert problems(server) == []
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_the_last_release_refuses_only_the_keys_whose_expiration_it_would_ignore(tmp_path):
     flags = "--extension=users", "--host=127.0.0.1", "--workers=1"
     with Server(*flags, data=tmp_path / "data") as new:
@@ -374,6 +374,7 @@ def test_a_use_survives_a_crash_and_costs_one_write_a_day_but_none_for_monitorin
 
 
 @pytest.mark.slow
+@pytest.mark.heavy_after_first
 @pytest.mark.parametrize("kind", ["standalone", "cluster"])
 @pytest.mark.parametrize(
     ("names", "host"),

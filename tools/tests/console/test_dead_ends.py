@@ -91,7 +91,7 @@ def test_disabling_a_user_keeps_the_place(visit, root):
     tab = visit("").tab
     tab.click("Users")
     tab.see("21 users")
-    tab.press("$('user-list').rows[15].querySelectorAll('button')[1]")
+    tab.press("$('user-list').rows[15].querySelectorAll('button')[3]")
     top = tab.run("scrollY")
     tab.wait("document.activeElement.textContent === 'Enable'")
     assert tab.run("scrollY") == top > 0

@@ -111,4 +111,4 @@ def test_object_lock_needs_an_answer(visit, root):
 
 def test_a_mistyped_bucket_is_pointed_out_before_it_is_created(visit):
     dialog = new_user(visit, "docs, dcos").dialog()
-    assert "No such bucket yet: dcos. Add creates it, without versioning." in dialog
+    assert "No such bucket yet: dcos. It is created, without versioning." in dialog

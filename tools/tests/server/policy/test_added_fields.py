@@ -32,10 +32,12 @@ def test_a_version_2_signature_admits_no_added_subresource_or_version():
     names = {name for route in zs3.API.routes.values() for name in route.subresources}
     names |= {"versionId", "response-content-type", "content-type", "content-md5", "x-amz-acl"}
     # Version 2 is older than these reads, so clients do not sign them.
-    assert {*filter(is_valid, names)} == {"attributes", "list-type", "policyStatus"}
+    assert {*filter(is_valid, names)} == {"attributes", "list-type", "policyStatus", "zs3-usage"}
 
 
-@pytest.mark.parametrize("added", ["metadata=true", "events=s3:ObjectCreated:*", "policyStatus="])
+@pytest.mark.parametrize(
+    "added", ["metadata=true", "events=s3:ObjectCreated:*", "policyStatus=", "zs3-usage="]
+)
 def test_a_version_2_url_for_a_listing_admits_only_the_parameters_of_a_listing(disk, added):
     url = presign_v2("GET", f"/{disk.bucket}/")
     disk.unsigned("GET", f"{url}&list-type=2&prefix=a&max-keys=1&encoding-type=url").ok()

@@ -43,6 +43,9 @@ INTENDED = {
         "A missing object is 404 for whoever may list the bucket": lambda d: (
             d.old.is_denied and d.new.status == 404 and has(r"(GET|HEAD) /BUCKET/", d.step.example)
         ),
+        "?zs3-usage is a new operation": lambda d: (
+            d.step.operation == "GetBucketUsage" and d.old.status == 501
+        ),
         "Behind an unknown proxy, aws:SecureTransport counts against the client": lambda d: (
             has("SecureTransport", d.policies)
             and not zs3.PROXY_HEADERS.isdisjoint(d.step.example.headers)
@@ -64,7 +67,7 @@ def report(differences: list[Difference]) -> str:
     )
 
 
-@pytest.mark.heavy_after_first
+@pytest.mark.heavy
 @pytest.mark.parametrize("command", ["zs3", "zs3 server"])
 def test_only_the_intended_differences_are_found(command, tmp_path):
     old = released_command(OLD, tmp_path / "old")
