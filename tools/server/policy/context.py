@@ -249,6 +249,10 @@ class PolicyContext:
         """Whether this is DeleteObjects as a whole. Each of its keys is authorized later."""
         return self.action == "DeleteObject" and not self.request.key
 
+    def candidates(self, policy: Policy) -> Sequence[Statement]:
+        """Return statements that include all those for which has_action is true."""
+        return policy.statements
+
     def has_action(self, statement: Statement) -> bool:
         """Return whether a statement is about this action."""
         # In a bucket that has never had versioning, the object is also the version "null". So a

@@ -61,7 +61,7 @@ def evaluate(policies: Sequence[Policy], names: RequestNames) -> Refusal | None:
     """
     lacking: dict[PolicyContext, Refusal] = {}  # the names for which some policy has no Allow
     for name, policy in itertools.product(names.every(), policies):
-        found = list(filter(name.applies, policy.statements))
+        found = list(filter(name.applies, name.candidates(policy)))
         for statement in found:
             if statement.effect == "Deny":
                 return Refusal(policy, name, statement)  # an explicit deny, in IAM's words

@@ -103,6 +103,19 @@ def unescaped(pattern: str) -> str:
     return re.sub(r"\[([\[*?])\]", r"\1", pattern)
 
 
+class KeptStatements(tuple[Statement, ...]):
+    """The statements of a policy that decides many requests."""
+
+    def __init__(self, _: Iterable[Statement]) -> None:
+        self._by_action: dict[str, list[Statement]] = {}
+
+    def about(self, action: str) -> list[Statement]:
+        """Return the statements that cover an action."""
+        if action not in self._by_action:
+            self._by_action[action] = [each for each in self if each.is_about(action)]
+        return self._by_action[action]
+
+
 class Policy(NamedTuple):
     """The statements of a policy of any kind."""
 
