@@ -82,7 +82,7 @@ class ManagedStore(DistributedStore):
 
     def _deletion(self, bucket: str, key: str, version: str, condition: zs3.Condition) -> Message:
         fields = super()._deletion(bucket, key, version, condition)
-        for check in condition.checks:
+        for check in condition.guards:
             if isinstance(check, NoncurrentCheck):
                 fields["latest"] = check.latest
         return fields

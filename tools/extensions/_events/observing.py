@@ -53,7 +53,7 @@ def with_observer(request: Request, arguments: Sequence[Any], observe: Observer)
             return others[1].etag
         return copies[-1].etag if copies else ""
 
-    def check(current: ObjectInfo | None) -> None:
+    def guard(current: ObjectInfo | None) -> None:
         etag = new_etag() if others else ""
         awaits_content = others and not etag  # the store checks again once it has the content
         if not awaits_content and _is_met(condition, current):
@@ -61,7 +61,7 @@ def with_observer(request: Request, arguments: Sequence[Any], observe: Observer)
 
     if request.operation == "CopyObject":
         others[1] = describe_copy
-    return *others, condition._replace(checks=(*condition.checks, check))
+    return *others, condition._replace(guards=(*condition.guards, guard))
 
 
 def _is_met(condition: Condition, current: ObjectInfo | None) -> bool:

@@ -24,9 +24,9 @@ def has_room(queues: Queues) -> bool:
     return not is_offline and queues.is_short()
 
 
-def with_check(condition: Condition, check: Callable[[ObjectInfo | None], None]) -> Condition:
-    """Return a condition that makes the store call check(object) once it has locked the key."""
-    return condition._replace(checks=(*condition.checks, check))
+def with_guard(condition: Condition, guard: Callable[[ObjectInfo | None], None]) -> Condition:
+    """Return a condition that makes the store call guard(object) once it has locked the key."""
+    return condition._replace(guards=(*condition.guards, guard))
 
 
 def is_restored(info: ObjectInfo) -> bool:
@@ -49,7 +49,7 @@ def change_unqueued(
             give_up(request, queues, current)
 
     if arguments and isinstance(arguments[-1], Condition):
-        result = change(*arguments[:-1], with_check(arguments[-1], before_change))
+        result = change(*arguments[:-1], with_guard(arguments[-1], before_change))
     else:  # it changes only the tags
         result = change(*arguments)
         before_change(existing(request.store.stat_object, request.bucket, request.key))
@@ -100,7 +100,7 @@ def evict(
             is_counted = True
 
     try:
-        return delete(with_check(condition, count))
+        return delete(with_guard(condition, count))
     except S3Error, OSError:
         remaining = existing(request.store.stat_object, request.bucket, request.key)
         if is_counted and remaining:

@@ -65,7 +65,7 @@ def expire_object(sweep: Request, bucket: BucketInfo, info: ObjectInfo, now: flo
     elif expiry(bucket, info)[0] <= now:
         rules = swept_bucket(sweep)
         request = request_for(sweep, info.key, "")
-        existing(make_change, request, sweep.store.delete_object, Condition(checks=(check,)))
+        existing(make_change, request, sweep.store.delete_object, Condition(guards=(check,)))
 
 
 def expired_versions(sweep: Request, now: float, versions: list[Version]) -> set[str]:

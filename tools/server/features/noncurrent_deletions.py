@@ -22,7 +22,7 @@ def spare_current_version(request: Request, change: Callable[..., Any], *argumen
     version = request.query.get("versionId", "")
     check = NoncurrentCheck(request.store, request.bucket, request.key, version)
     condition: Condition = arguments[0]
-    return change(condition._replace(checks=(*condition.checks, check)))
+    return change(condition._replace(guards=(*condition.guards, check)))
 
 
 class NoncurrentCheck:

@@ -43,7 +43,7 @@ def test_a_deletion_of_a_noncurrent_version_spares_it_if_it_becomes_current_mean
 
     checks = NoncurrentCheck(store, "bucket", "k", old), delete_newer
     with raises("PreconditionFailed"):
-        store.delete_object("bucket", "k", zs3.Condition(checks=checks), old)
+        store.delete_object("bucket", "k", zs3.Condition(guards=checks), old)
     assert sizes(store) == [1]
 
 

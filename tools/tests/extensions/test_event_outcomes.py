@@ -55,7 +55,7 @@ def disturb(request, change, *arguments):
         raise zs3.S3Error("InternalError")
     try:
         is_text = isinstance(last, str)
-        change(*others, fail if is_text else type(last)(*last[:2], (*last[2], fail)))  # any release
+        change(*others, fail if is_text else last._replace(guards=(*last.guards, fail)))
     finally:
         if fault == "overtaken":
             overwrite()

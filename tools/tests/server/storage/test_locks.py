@@ -198,7 +198,7 @@ def test_a_completion_that_copies_its_parts_keeps_a_shared_lock(store, tmp_path)
     [joined] = tmp_path.rglob("joined")
     info = zs3.ObjectInfo("k", zs3.MIN_PART_BYTES, parts[1].etag, 0.0)
     with contextlib.closing(JoinedFile(str(joined.parent), zs3.fcntl.LOCK_SH)) as other:
-        store.concatenate("bucket", parts, info, zs3.Condition(checks=(check_lock,)))
+        store.concatenate("bucket", parts, info, zs3.Condition(guards=(check_lock,)))
     assert checks
 
 

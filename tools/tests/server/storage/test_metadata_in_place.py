@@ -211,7 +211,7 @@ def test_a_condition_is_checked_again_under_the_lock(disk, client):
         client.on_key("PUT", "k", "tagging", tagging([("a", "b")])).ok()
 
     with pytest.raises(zs3.S3Error):
-        touch_during(disk, tag, zs3.Condition(checks=(refuse_tagged,)))
+        touch_during(disk, tag, zs3.Condition(guards=(refuse_tagged,)))
     assert stored(disk).headers[zs3.TAGS] == "a=b"
 
 
