@@ -16,6 +16,8 @@ pytestmark = pytest.mark.slow
 # it once it has stored an object, and when a count has seen the parts, but not yet the objects.
 HOLDS = f"""{PATIENT_UPLOADS}
 {NO_REST}
+# On a busy machine, the count at the start could come after the deletion in the fixture `server`.
+importlib.import_module(package + "._usage.counts").BucketCounter.keep_counting = lambda *_: None
 import time, zs3_dist
 def hold(name):
     while os.path.exists(f"hold-{{name}}"):
