@@ -26,16 +26,15 @@ The command refuses a removal that would lose objects or the quorum, and says wh
 Exit status: 0 on success, 1 if the server refuses or is unreachable, 2 for invalid arguments."""
 
 import argparse
-import json
-import sys
 import time
 from collections.abc import Iterator
 from typing import Any
 
-from ..server.formatting import format_bytes, format_table, plural, printable
+from ..server.formatting import format_bytes, format_table, plural
 from ._command_line.admin_client import AdminClient, ServerError, add_server_options
 from ._command_line.arguments import new_parser, parse_options
 from ._command_line.node_rows import NODE_COLUMNS, node_row
+from ._command_line.output import print_result, tell
 
 type Json = dict[str, Any]
 
@@ -50,11 +49,6 @@ OUTCOMES = {
     "removed": "Node {address} has been removed. If it starts again with its data, it rejoins.",
     "member": "Node {address} stays in the cluster.",
 }
-
-
-def tell(text: str) -> None:
-    """Print a message for the operator. Standard output has only the result."""
-    print(printable(text), file=sys.stderr)
 
 
 def cluster_of(client: AdminClient) -> Json:
@@ -225,6 +219,5 @@ def main(arguments: list[str]) -> int:
     except ServerError as error:
         tell(f"zs3 nodes: {error}")
         return 1
-    for line in [json.dumps(result, indent=2)] if options.json else map(printable, lines):
-        print(line)
+    print_result(result, lines, options.json)
     return 0

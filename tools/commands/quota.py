@@ -13,18 +13,17 @@ arguments."""
 
 import argparse
 import contextlib
-import json
-import sys
 from collections.abc import Iterator
 from typing import Any
 
 import zs3
 
 from ..program.sizes import parse_size
-from ..server.formatting import format_bytes, printable
+from ..server.formatting import format_bytes
 from ..server.usage.figures import Figures
 from ._command_line.admin_client import AdminClient, ServerError, add_server_options
 from ._command_line.arguments import new_parser, parse_options
+from ._command_line.output import print_result, tell
 
 type Json = dict[str, Any]
 
@@ -100,7 +99,7 @@ def main(arguments: list[str]) -> int:
     try:
         result = run(client, options.bucket, options.size)
     except ServerError as error:
-        print(printable(f"zs3 quota: {error}"), file=sys.stderr)
+        tell(f"zs3 quota: {error}")
         return 1
-    print(json.dumps(result, indent=2) if options.json else "\n".join(describe(result)))
+    print_result(result, describe(result), options.json)
     return 0

@@ -22,11 +22,14 @@ COUNT_SECONDS = 600.0  # a count is silent while it sorts a huge directory
 MAX_RESPONSE_BYTES = 64 * 2**20
 LOCAL_ADDRESSES = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}  # for wildcard addresses
 USERS_PATH = "/_zs3/users"
-USERS_CODES = ("InvalidArgument", "InvalidRequest", "UnreadableUsers")  # these explain themselves
 REMOVAL_PATH = "/_zs3/removal"
-REMOVAL_CODES = ("InvalidArgument", "InvalidRequest", "SlowDown")  # so do these
 QUOTA_PATH = "/_zs3/quota"
-QUOTA_CODES = ("AccessDenied", "InvalidArgument", "InvalidRequest", "NoSuchBucket")  # so do these
+# For each path, the errors whose messages explain themselves.
+OWN_MESSAGES = {
+    USERS_PATH: ("InvalidArgument", "InvalidRequest", "UnreadableUsers"),
+    REMOVAL_PATH: ("InvalidArgument", "InvalidRequest", "SlowDown"),
+    QUOTA_PATH: ("AccessDenied", "InvalidArgument", "InvalidRequest", "NoSuchBucket"),
+}
 
 CREDENTIAL_CODES = ("InvalidAccessKeyId", "SignatureDoesNotMatch")
 CREDENTIAL_ADVICE = (
@@ -257,11 +260,7 @@ class AdminClient:
             )
         if ("HTTPS" in message or "requires https://" in message) and not self._uses_https:
             return ServerError(f"{self.url} requires HTTPS. Add --https.")
-        if target.startswith(USERS_PATH) and code in USERS_CODES:
-            return ServerError(fields.get("Message", code))
-        if target.startswith(REMOVAL_PATH) and code in REMOVAL_CODES:
-            return ServerError(fields.get("Message", code))
-        if target.startswith(QUOTA_PATH) and code in QUOTA_CODES:
+        if code in OWN_MESSAGES.get(target.partition("?")[0], ()):
             return ServerError(fields.get("Message", code))
         if code == "AccessDenied":
             return ServerError(f"{self.url} denied access: {message}. {CREDENTIAL_ADVICE}")
