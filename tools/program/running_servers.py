@@ -35,8 +35,8 @@ from zs3 import (
     Request,
     S3Error,
     Service,
+    brief_cache,
     find_user,
-    look_up,
     names_to_store,
     to_date,
     variable_of,
@@ -283,7 +283,7 @@ class RunningServer(contextlib.AbstractContextManager["RunningServer"]):
             self._running.close()
             names_to_store.cache_clear()
             look_up_for_long.cache_clear()
-            look_up.cache_clear()  # these caches would keep the server in memory
+            brief_cache.cache_clear()  # these caches would keep the server in memory
 
     def __exit__(self, *_: object) -> None:
         self.stop()

@@ -276,8 +276,9 @@ class PolicyContext:
 
     def covers(self, statement: Statement) -> bool:
         """Return whether a statement's Resource or NotResource matches."""
-        resolve = self.resolve if statement.has_variables else list
-        return self.has_resource(resolve(statement.resources)) != statement.not_resource
+        resources = statement.resources
+        patterns = self.resolve(resources) if statement.has_variables else resources
+        return self.has_resource(patterns) != statement.not_resource
 
     def applies(self, statement: Statement) -> bool:
         """Return whether a statement's principal, action, resource and conditions all match."""
@@ -322,6 +323,8 @@ class PolicyContext:
 
         Another client may replace the object in between.
         """
+        if "stored" not in vars(self):
+            return
         earlier = self.request.check_found
 
         def check_found(info: ObjectInfo) -> None:
@@ -331,5 +334,4 @@ class PolicyContext:
             if not is_allowed():
                 raise S3Error("AccessDenied").because("The object's new tags or ACL deny access.")
 
-        if "stored" in vars(self):
-            self.request.check_found = check_found
+        self.request.check_found = check_found

@@ -74,8 +74,8 @@ MAX_REMEMBERED_FOLDERS = 4096  # see ServerFiles.unsorted
 _PUT_OFF = ContextVar[Batch | None]("_PUT_OFF", default=None)  # see ServerFiles.flushing_once
 
 
-# Like look_up, but cached_briefly() doesn't empty this cache.
-look_up_for_long = functools.lru_cache(1024)(look_up.__wrapped__)
+# Unlike the cache of cached_briefly(), this cache outlasts a second.
+look_up_for_long = functools.lru_cache(1024)(look_up)
 
 
 def noted_time(files: Files, name: str) -> int:

@@ -41,7 +41,7 @@ def resources(folder: Path) -> tuple[set[threading.Thread], list[str], list[str]
 @pytest.mark.skipif(not os.path.exists("/proc/self/fd"), reason="the system has no /proc/self/fd")
 def test_20_starts_and_stops_leave_no_thread_file_or_socket(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    zs3.look_up.cache_clear()  # it keeps the stores of earlier tests open, until a server stops
+    zs3.brief_cache.cache_clear()  # it keeps earlier tests' stores open, until a server stops
     before = resources(tmp_path)
     for number in range(20):
         with zs3.start(bucket="photos") as server:
