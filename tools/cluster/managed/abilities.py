@@ -2,10 +2,11 @@
 
 from collections.abc import Iterable, Iterator
 
-from zs3_dist import PROTOCOL, Contact, Message, message
+from zs3_dist import Contact, Message, message
 
 from .cluster import ManagedCluster
 
+ABILITIES_PROTOCOL = 3  # the first in which nodes know the message "abilities"
 EARLIER_RELEASE = "has an earlier release: upgrade it."
 
 
@@ -23,7 +24,7 @@ def ask_for_abilities(
     contacts = [*map(cluster.locate, members)]
     answers = cluster.call_all("abilities", {}, contacts)
     for node, address in contacts:
-        is_earlier = (cluster.known[node].protocol or PROTOCOL) < PROTOCOL
+        is_earlier = (cluster.known[node].protocol or ABILITIES_PROTOCOL) < ABILITIES_PROTOCOL
         yield address, answers.get(node, {} if is_earlier else None)
 
 
