@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable, Iterator
 
 from zs3 import Lock, S3Error
-from zs3_dist import revision
+from zs3_dist import Value, revision
 
 from ...server.accounts import Accounts, Uses
 from ..database.access_keys import ACCOUNTS, KEYS_BUCKET, USES, StoredKeys, differences, stamp_of
@@ -32,42 +32,41 @@ class ClusterAccounts:
         return StoredKeys.parse(self._setting(ACCOUNTS)).accounts
 
     def change[Result](self, apply: Callable[[Accounts], Result]) -> Result:
-        results = []
-
-        def update(text: str) -> str:
+        while True:
+            seen = self._current_bucket()
+            text = seen["settings"].get(ACCOUNTS, "") if seen else ""
             if not text:
                 check_members(self._cluster)
             keys = StoredKeys.parse(text)
-            results.append(apply(keys.accounts))
-            if changed := differences(StoredKeys.parse(text).accounts, keys.accounts):
+            before = StoredKeys.parse(text)  # much quicker than a deep copy
+            result = apply(keys.accounts)
+            if changed := differences(before.accounts, keys.accounts):
                 keys.note_change(changed)
-            return keys.text()
-
-        self._change_setting(ACCOUNTS, update)
-        return results[-1]
+            if self._store(seen, ACCOUNTS, keys.text()):
+                return result
 
     def read_uses(self) -> Uses:
         return dict(json.loads(self._setting(USES) or "{}"))
 
     def change_uses(self, update: Callable[[Uses], Uses]) -> None:
-        if self.stamp():  # only the first change of the accounts may create the bucket
-            self._change_setting(USES, lambda text: json.dumps(update(json.loads(text or "{}"))))
-
-    def _change_setting(self, name: str, update: Callable[[str], str]) -> None:
-        """Replace a setting with a function's result, and repeat that if it was outdated."""
-        cluster = self._cluster
-        while True:
-            with cluster.current() as log:
-                seen = log.bucket(KEYS_BUCKET)
-            text = update(seen["settings"].get(name, "") if seen else "")
-            if seen:
-                fields = {"key": "", "name": name, "value": text, "seen": revision(seen)}
-                is_stored = "has_changed" not in cluster.change("set", bucket=KEYS_BUCKET, **fields)
-            else:
-                record = {"created": cluster.now(), "settings": {name: text}}
-                is_stored = cluster.change("create", bucket=KEYS_BUCKET, record=record)["is_new"]
-            if is_stored:
+        # Only the first change of the accounts may create the bucket.
+        while self.stamp() and (seen := self._current_bucket()):
+            uses = update(json.loads(seen["settings"].get(USES) or "{}"))
+            if self._store(seen, USES, json.dumps(uses)):
                 return
+
+    def _current_bucket(self) -> Value | None:
+        with self._cluster.current() as log:
+            return log.bucket(KEYS_BUCKET)
+
+    def _store(self, seen: Value | None, name: str, text: str) -> bool:
+        """Store a setting. Return False if the bucket is no longer as it was `seen`."""
+        cluster = self._cluster
+        if seen:
+            fields = {"key": "", "name": name, "value": text, "seen": revision(seen)}
+            return "has_changed" not in cluster.change("set", bucket=KEYS_BUCKET, **fields)
+        record = {"created": cluster.now(), "settings": {name: text}}
+        return bool(cluster.change("create", bucket=KEYS_BUCKET, record=record)["is_new"])
 
 
 # --- The first change ---
