@@ -30,6 +30,13 @@ class StoredKeys:
     changes: dict[str, list[Place]] = field(default_factory=dict)
 
     @staticmethod
+    def of(accounts: Accounts) -> StoredKeys:
+        """Begin a history in which one change has added these accounts, so a merge takes them."""
+        keys = StoredKeys(accounts)
+        keys.note_change(rows_of(accounts))
+        return keys
+
+    @staticmethod
     def parse(text: str) -> StoredKeys:
         """Convert the setting, which is "" before the first change."""
         if not text:

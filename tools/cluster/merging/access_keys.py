@@ -17,6 +17,19 @@ ADVICE = (
     "both sides have changed that key or its permissions, so it is disabled. Check it with"
     " `zs3 users list`, and then rotate and enable it"
 )
+# A table of Accounts -> what its rows are called. No two rows of one kind may have the same name.
+KINDS = {
+    "users": "access key",
+    "service_accounts": "access key",
+    "groups": "group",
+    "policies": "policy",
+}
+
+
+def title(place: Place) -> str:
+    """Return what an admin calls a row, such as "the access key app"."""
+    table, name = place
+    return f"the {KINDS[table]} {name}"
 
 
 def changed_rows(side: StoredKeys, other: StoredKeys) -> set[Place]:
@@ -72,7 +85,8 @@ def merge_keys(ours: StoredKeys, theirs: StoredKeys, is_move: bool) -> StoredKey
         return None
     differing = differences(ours.accounts, theirs.accounts)
     if is_move:  # a node from another cluster adds rows, and never changes the cluster's rows
-        taken = differing - rows_of(theirs.accounts).keys()
+        their_titles = set(map(title, rows_of(theirs.accounts)))
+        taken = {place for place in differing if title(place) not in their_titles}
         conflicts = set[Place]()
     else:
         our_rows = differing & changed_rows(ours, theirs)
@@ -103,7 +117,12 @@ def disable_doubtful(
             account.secret = secrets.token_hex(20)  # or enabling it could revive a revoked secret
 
 
-def disabled_by_merge(ours: StoredKeys, merged: StoredKeys) -> Iterator[tuple[str, str]]:
-    """Yield each access key that the merge of our keys has disabled, with the reason."""
-    for _, access in merged.changes.get(merge_name(ours), ()):
-        yield access, ADVICE
+def unmerged(ours: StoredKeys, merged: StoredKeys, is_move: bool) -> Iterator[tuple[str, str]]:
+    """Yield each of our changes that the cluster has not taken as it was, with the reason."""
+    disabled = merged.changes.get(merge_name(ours), [])
+    for place in disabled:
+        yield f"a change to {title(place)}", ADVICE
+    if is_move:
+        rejected = differences(ours.accounts, merged.accounts) & rows_of(ours.accounts).keys()
+        for place in sorted(rejected.difference(disabled)):
+            yield title(place), "the cluster already uses that name"

@@ -27,7 +27,7 @@ from ..database.protections import (
     weakens_lock,
 )
 from ..database.replaceable_log import ReplaceableLog
-from .access_keys import disabled_by_merge, merge_keys
+from .access_keys import merge_keys, unmerged
 from .conflicts import conflict_key, is_duplicate
 from .history import UNRELATED, Change, History, last_common_position
 
@@ -241,8 +241,8 @@ class Merge:
             label = self._bucket_label(KEYS_BUCKET)
             yield from self._propose(change, label, step | {"value": merged.text()})
         # Only the last round of a merge reports, and by then the cluster has the merged keys.
-        for access, reason in disabled_by_merge(ours, theirs):
-            self.set_aside.append(SetAside("", "", f"a change to the access key {access}", reason))
+        for what, reason in unmerged(ours, theirs, self.is_move):
+            self.set_aside.append(SetAside("", "", what, reason))
 
     def _merge_setting(
         self, bucket: str, name: str, settings: Mapping[str, str], is_ours: bool

@@ -61,7 +61,7 @@ class FirstNode:
 
     def add_accounts(self, accounts: Accounts) -> None:
         if accounts != Accounts():
-            settings = {ACCOUNTS: StoredKeys(accounts).text()}
+            settings = {ACCOUNTS: StoredKeys.of(accounts).text()}
             self.add_bucket(zs3.BucketInfo(KEYS_BUCKET, zs3.unix_time(), settings))
 
     def change_setting(self, bucket: str, name: str, text: str) -> None:

@@ -194,6 +194,27 @@ def test_a_returning_node_without_changes_undoes_none_however_many_it_has_missed
     assert merged_users(split) == keys.accounts.users
 
 
+def test_a_node_from_another_cluster_sets_aside_the_rows_whose_names_are_taken(cluster):
+    theirs = some_accounts()
+    ours = Accounts(
+        users={"one": User("our-secret"), "new": User("new-secret")},
+        policies={"three": {"allows": []}},
+        service_accounts={"two": ServiceAccount("job-secret", "admin")},
+    )
+    start(cluster, "d")
+    assert cluster.run(30, lambda: cluster.ping("d")["ready"])
+    for name, accounts in ("a", theirs), ("d", ours):
+        cluster.stores[name].create_bucket(KEYS_BUCKET, {ACCOUNTS: StoredKeys.of(accounts).text()})
+    cluster.stop("d")
+    start(cluster, "d", "--bootstrap=a:9000")
+    assert cluster.run(300, cluster.whole), cluster.describe()
+    theirs.users["new"] = ours.users["new"]
+    assert accounts_at(cluster, "a").read() == theirs
+    [path] = (cluster.folder / "d/.index/set-aside").glob("*/changes.jsonl")
+    changes = {json.loads(line)["change"] for line in path.read_text().splitlines()}
+    assert changes == {"the access key one", "the access key two", "the policy three"}
+
+
 @pytest.mark.slow
 def test_accepting_a_loss_disables_every_key_but_not_in_a_cluster_that_has_lost_nothing(split):
     assert split.put("a", "other", "text") and split.put("c", "new", "text")

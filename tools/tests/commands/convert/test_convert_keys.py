@@ -3,6 +3,8 @@
 from support.users import allow, policy
 from tools.tests.commands.convert.answers import answers, differences
 from zs3_tools._minio.policy.presets import Scope
+from zs3_tools.cluster.database.access_keys import ACCOUNTS, KEYS_BUCKET, StoredKeys
+from zs3_tools.cluster.merging.access_keys import merge_keys
 from zs3_tools.server.accounts import Group, ServiceAccount, User, changing_accounts
 
 READER = Scope("read-only", ["photos"])
@@ -35,6 +37,13 @@ def test_every_kind_of_key_gets_the_same_answers_from_the_cluster(move):
     move.start_node()
     assert not differences(before, decisions(move))
     assert {200, 403} <= {answer[0] for answer in before.values()}
+
+
+def test_a_converted_node_that_joins_another_cluster_brings_its_keys(move):
+    store(move, "app")
+    move.switch()
+    ours = StoredKeys.parse(move.service.store.stat_bucket(KEYS_BUCKET).settings[ACCOUNTS])
+    assert merge_keys(ours, StoredKeys(), is_move=True).accounts.access_keys() == ["app"]
 
 
 def test_a_corrupted_file_of_keys_stops_the_conversion(move):
