@@ -31,7 +31,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from ..server.formatting import format_bytes, format_table, plural
-from ._command_line.admin_client import AdminClient, ServerError, add_server_options
+from ._command_line.admin_client import AdminClient, ServerError, add_server_options, major_version
 from ._command_line.arguments import new_parser, parse_options
 from ._command_line.node_rows import NODE_COLUMNS, node_row
 from ._command_line.output import print_result, tell
@@ -167,11 +167,11 @@ def remove(client: AdminClient, options: argparse.Namespace) -> Json:
 
 def change_nodes(client: AdminClient, options: argparse.Namespace) -> tuple[Json, list[str]]:
     """Remove or keep a node. Return the result for --json, and the lines to print otherwise."""
-    version = cluster_of(client)["version"]
-    if int(version.partition(".")[0]) < FIRST_RELEASE:
+    cluster = cluster_of(client)
+    if major_version(cluster) < FIRST_RELEASE:
         raise ServerError(
-            f"{client.url} runs zs3 {version}, which cannot remove nodes on request. Ask a newer"
-            " node with --host and --port, or upgrade this node first."
+            f"{client.url} runs zs3 {cluster['version']}, which cannot remove nodes on request. Ask"
+            " a newer node with --host and --port, or upgrade this node first."
         )
     if options.cancel:
         result = client.removal("DELETE", node=options.node)

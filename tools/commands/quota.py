@@ -21,26 +21,28 @@ import zs3
 from ..program.sizes import parse_size
 from ..server.formatting import format_bytes
 from ..server.usage.figures import Figures
-from ._command_line.admin_client import AdminClient, ServerError, add_server_options
+from ._command_line.admin_client import (
+    AdminClient,
+    ServerError,
+    add_server_options,
+    major_version,
+    require_extension,
+)
 from ._command_line.arguments import new_parser, parse_options
 from ._command_line.output import print_result, tell
 
 type Json = dict[str, Any]
 
 REMOVAL = "none"
-NO_EXTENSION = (
-    "The server was started without the extension usage. Restart it with --extension=usage, or add"
-    " usage to ZS3_EXTENSION, and run this command again."
-)
+FIRST_RELEASE = 3  # the major version of the first servers that store quotas
 
 
 def run(client: AdminClient, bucket: str, size: str | None) -> Json:
     """Make the change, if any, and return the bucket's quota and usage. Raises ServerError."""
     report = client.status()
-    if int(report["version"].partition(".")[0]) < 3:
+    if major_version(report) < FIRST_RELEASE:
         raise ServerError(f"zs3 {report['version']} has only the option --quota. Upgrade it.")
-    if "usage" not in report["extensions"]:
-        raise ServerError(NO_EXTENSION)
+    require_extension(report, "usage")
     if size is None:
         result = client.quota("GET", bucket=bucket)
     elif size == REMOVAL:

@@ -86,6 +86,20 @@ def find_admin(acl: str | None) -> zs3.Credential:
     raise ValueError("--acl has no admin who may use all buckets")
 
 
+def major_version(report: dict[str, Any]) -> int:
+    """Return the first number of the version in a status report."""
+    return int(report["version"].partition(".")[0])
+
+
+def require_extension(report: dict[str, Any], name: str) -> None:
+    """Raise ServerError, with advice, unless a server's status report lists an extension."""
+    if name not in report["extensions"]:
+        raise ServerError(
+            f"The server was started without the extension {name}. Restart it with"
+            f" --extension={name}, or add {name} to ZS3_EXTENSION, and run this command again."
+        )
+
+
 class AdminClient:
     """A client for the JSON endpoints under /_zs3/. It never uses a proxy."""
 
