@@ -14,6 +14,7 @@ import time
 import pytest
 
 import zs3
+from releases import RELEASES
 from support.backup_site import ONE_DAY, in_child, inside, served_by, tree
 from support.client import Client
 from support.corruption import flip_bit
@@ -22,6 +23,7 @@ from support.loop_disks import failing_disk
 from support.mirror_site import run_command
 from support.mirrors import ENABLED
 from support.nodes import BIG, DEFAULT_ADMIN, NODES, Process
+from support.real_minio import released_command
 from support.servers import wait_until
 from zs3_tools.commands import backup, restore_backup, status, verify
 from zs3_tools.server.serving.own_paths import STATUS_PATH
@@ -127,6 +129,16 @@ def test_a_restore_brings_back_the_stored_keys_and_names_them(site):
     assert "Access keys that come back from the backup: app, revoked\n" in site.output
     restored = site.start("new", NEW)
     assert [outcome(restored.port, key) for key in keys] == ["ok", "ok"]
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+def test_a_backup_that_2_0_0_has_made_of_stored_keys_is_restored(site):
+    key = new_key(site.node.port, "app")
+    old = released_command(RELEASES["2.0.0"], site.top)
+    subprocess.run([*old, "backup", *site.arguments()], check=True)
+    assert site.restore("new") == 0, site.output
+    assert outcome(site.start("new", NEW).port, key) == "ok"
 
 
 @pytest.mark.slow
