@@ -229,6 +229,13 @@ def test_the_last_release_never_serves_a_bucket_with_a_quota(quota, tmp_path):
             status, output = quota(asked, "photos", "1K")
             assert status == 1 and text in output
         assert fits(second, 2000)
+    with node(tmp_path / "c", "--extension=usage", "--bucket=photos", *distributed([])) as alone:
+        assert quota(alone, "photos", "1K")[0] == 0
+    with (
+        node(tmp_path / "c", "--extension=usage", *distributed([]), script=script) as alone,
+        contextlib.closing(alone.client("photos")) as s3,
+    ):
+        assert s3.put("k", b"x").error == "NotImplemented"
 
 
 @pytest.mark.heavy
