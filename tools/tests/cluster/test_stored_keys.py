@@ -97,7 +97,7 @@ def test_a_cluster_in_clear_text_stores_no_key(tmp_path):
 def test_the_first_key_waits_for_every_member_and_the_last_release_rejects_it(tmp_path):
     unpack(RELEASES["2.0.0"], tmp_path / "old", "zs3.py", "zs3_dist.py", "tools")
     old_program = program(CHANGED.format(QUICK_KEY), tmp_path / "old")
-    a, _, c = start_cluster(tmp_path, 3)
+    a, _, c = start_cluster(tmp_path, 3, "--tombstone-grace=3600")  # c must remain a member
 
     def restart(node, command):
         node.kill()
