@@ -1,6 +1,8 @@
 """nginx, Caddy and Apache as reverse proxies, with the configurations in the guides."""
 
 import contextlib
+import functools
+import json
 import os
 import re
 import shutil
@@ -14,8 +16,20 @@ import pytest
 from ports import reserve_port
 from support.client import Client, signed_put
 from support.docs import code_blocks
+from support.key_commands import key_in
 from support.proxies import nginx_command
-from support.servers import ACL, HERE, Server, reachable, running_program, wait_until
+from support.servers import (
+    ACL,
+    HERE,
+    NODE,
+    Server,
+    distributed,
+    reachable,
+    run_zs3,
+    running_program,
+    wait_for_peers,
+    wait_until,
+)
 from support.signatures import ADMIN
 
 boto3 = pytest.importorskip("boto3", reason="boto3 is not installed")
@@ -65,13 +79,12 @@ def apache2(folder: Path, port: int, upstream: int) -> list[str]:
     return [program, "-f", f"{folder}/apache.conf", "-D", "FOREGROUND"]
 
 
-@pytest.fixture(scope="module", params=[nginx, caddy, apache2])
-def url(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The URL of a proxy for TLS, and a server behind it with the bucket `photos`."""
-    program, folder = request.param.__name__, tmp_path_factory.mktemp("proxy")
+@contextlib.contextmanager
+def running_proxy(configure: Any, folder: Path, upstream: int) -> Iterator[int]:
+    """Run a proxy for TLS with the certificate `folder`/tls.pem, and yield its port."""
     search = f"{os.environ['PATH']}:/usr/sbin"
-    if not (shutil.which(program, path=search) and shutil.which("openssl")):
-        pytest.skip(f"{program} or openssl is not installed")
+    if not (shutil.which(configure.__name__, path=search) and shutil.which("openssl")):
+        pytest.skip(f"{configure.__name__} or openssl is not installed")
     subprocess.run(
         ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=localhost",
          "-keyout", folder / "tls.key", "-out", folder / "tls.pem"],
@@ -79,17 +92,27 @@ def url(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]
     )  # fmt: skip
     port = reserve_port()
     homes = dict.fromkeys(("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME"), str(folder))
-    with Server(ACL, "--bucket=photos", data=folder / "data") as server:
-        command = request.param(folder, port, server.port)
-        environment = os.environ | homes | {"PATH": search}
-        with running_program(command, stderr=subprocess.DEVNULL, env=environment) as process:
-            wait_until(lambda: process.poll() is not None or reachable("127.0.0.1", port))
-            assert process.poll() is None
-            yield f"https://localhost:{port}"
+    command = configure(folder, port, upstream)
+    environment = os.environ | homes | {"PATH": search}
+    with running_program(command, stderr=subprocess.DEVNULL, env=environment) as process:
+        wait_until(lambda: process.poll() is not None or reachable("127.0.0.1", port))
+        assert process.poll() is None
+        yield port
+
+
+@pytest.fixture(scope="module", params=[nginx, caddy, apache2])
+def url(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The URL of a proxy for TLS, and a server behind it with the bucket `photos`."""
+    folder = tmp_path_factory.mktemp("proxy")
+    with (
+        Server(ACL, "--bucket=photos", data=folder / "data") as server,
+        running_proxy(request.param, folder, server.port) as port,
+    ):
+        yield f"https://localhost:{port}"
     shutil.rmtree(folder)
 
 
-def client(url: str, secret: str = ADMIN[2]) -> Any:
+def client(url: str, secret: str = ADMIN[2], access: str = ADMIN[1]) -> Any:
     config = boto3.session.Config(
         retries={"total_max_attempts": 1}, s3={"addressing_style": "path"}
     )
@@ -99,7 +122,7 @@ def client(url: str, secret: str = ADMIN[2]) -> Any:
         region_name="us-east-1",
         verify=False,
         config=config,
-        aws_access_key_id=ADMIN[1],
+        aws_access_key_id=access,
         aws_secret_access_key=secret,
     )
 
@@ -135,6 +158,76 @@ def test_through_a_proxy_keys_are_unchanged(url: str) -> None:
     for key in ("a//b", "a%2Fb", "a b+c&d;é", "folder/"):
         s3.put_object(Bucket="photos", Key=key, Body=key.encode())
         assert s3.get_object(Bucket="photos", Key=key)["Body"].read() == key.encode()
+
+
+def command_through(port: int, folder: Path, line: str) -> Any:
+    """Run a zs3 command through the proxy of running_proxy(), and return its JSON."""
+    options = ACL, "--https", "--host=localhost", f"--port={port}", "--json"
+    done = run_zs3(*line.split(), *options, SSL_CERT_FILE=f"{folder}/tls.pem")
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+def upload_outcome(url: str, secret: str, bucket: str, size: int = 1) -> str:
+    """Upload an object with the access key `app`. Return "ok", or the error's code."""
+    s3 = client(url, secret, "app")
+    try:
+        s3.put_object(Bucket=bucket, Key=f"2026/{size}", Body=b"x" * size)
+    except s3.exceptions.ClientError as error:
+        return error.response["Error"]["Code"]
+    return "ok"
+
+
+@pytest.mark.slow
+@pytest.mark.heavy_after_first
+@pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
+@pytest.mark.parametrize("proxy", [nginx, caddy, apache2])
+def test_through_a_proxy_an_owner_manages_keys_and_space(proxy: Any, tmp_path: Path) -> None:
+    env_file = tmp_path / "app.env"
+    with (
+        Server(ACL, data=tmp_path / "data", command="server") as server,
+        running_proxy(proxy, tmp_path, server.port) as port,
+    ):
+        url = f"https://localhost:{port}"
+        zs3 = functools.partial(command_through, port, tmp_path)
+        old = zs3("users add app --bucket=photos")["secret_key"]
+        zs3(f"users rotate app --env-file={env_file}")
+        secret = key_in(env_file)[2]
+        assert f"AWS_ENDPOINT_URL={url}\n" in env_file.read_text()
+        assert upload_outcome(url, old, "photos") == "SignatureDoesNotMatch"
+
+        zs3("users edit app --bucket=videos --expires=30d")
+        assert upload_outcome(url, secret, "photos") == "AccessDenied"
+
+        zs3("quota videos 1M")
+        assert upload_outcome(url, secret, "videos", 700_000) == "ok"
+        assert upload_outcome(url, secret, "videos", 600_000) == "QuotaExceeded"
+        assert zs3("usage videos")["buckets"][0]["total"]["current_bytes"] == 700_000
+
+
+@pytest.mark.heavy
+@pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
+def test_through_a_proxy_an_owner_manages_a_cluster(tmp_path: Path) -> None:
+    with contextlib.ExitStack() as stack:
+        nodes: list[Server] = []
+        for number in range(3):
+            node = Server(ACL, *distributed(nodes), data=tmp_path / f"{number}", prelude=NODE)
+            nodes.append(stack.enter_context(node))
+        wait_for_peers(nodes)
+        port = stack.enter_context(running_proxy(nginx, tmp_path, nodes[0].port))
+        url = f"https://localhost:{port}"
+        zs3 = functools.partial(command_through, port, tmp_path)
+        old = zs3("users add app --bucket=photos")["secret_key"]
+        secret = zs3("users rotate app")["secret_key"]
+        assert upload_outcome(nodes[1].url, old, "photos") == "SignatureDoesNotMatch"
+        assert upload_outcome(url, secret, "photos", 700_000) == "ok"
+
+        zs3(f"nodes remove 127.0.0.1:{nodes[2].port} --yes")
+        addresses = {node["address"] for node in zs3("nodes")["nodes"]}
+        assert addresses == {f"127.0.0.1:{node.port}" for node in nodes[:2]}
+        assert (
+            client(url).head_object(Bucket="photos", Key="2026/700000")["ContentLength"] == 700_000
+        )
 
 
 @pytest.mark.parametrize("is_proxy", [False, True])
