@@ -152,6 +152,16 @@ def test_a_phone_shows_dates(phone: Tab, data: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_screen_reader_gets_a_files_exact_name(tab: Tab, s3: Any) -> None:
+    s3.put_object(Bucket="photos", Key="build.log", Body=b"text")
+    tab.click("photos")
+    tab.see("1 file")
+    nodes = tab.call("Accessibility.getFullAXTree")["nodes"]
+    buttons = [node["name"]["value"] for node in nodes if node["role"]["value"] == "button"]
+    assert "build.log" in buttons
+
+
+@pytest.mark.slow
 def test_a_click_anywhere_in_a_row_opens_it(tab: Tab, s3: Any) -> None:
     s3.put_object(Bucket="photos", Key="f/a", Body=b"text")
     for name in ("photos", "f", "a"):
