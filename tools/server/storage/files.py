@@ -42,10 +42,10 @@ from zs3 import (
     encode_key,
     file_status,
     flocked,
+    guarded_look,
     is_path,
     is_zfs_control,
     keeps_names,
-    look_up,
     mark_configured,
     no_sync,
     object_date,
@@ -75,7 +75,7 @@ _PUT_OFF = ContextVar[Batch | None]("_PUT_OFF", default=None)  # see ServerFiles
 
 
 # Unlike the cache of cached_briefly(), this cache outlasts a second.
-look_up_for_long = functools.lru_cache(1024)(look_up)
+look_up_for_long = functools.lru_cache(1024)(guarded_look)
 
 
 def noted_time(files: Files, name: str) -> int:
