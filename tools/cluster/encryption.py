@@ -161,6 +161,8 @@ class KeyTransport(Transport):
         reply = read_reply(plain)
         if not hmac.compare_digest(self.seal.proof(mac, reply.status, reply.body), reply.proof):
             raise rejection_in(reply)
+        if reply.status == 404:  # a release before 1.9.0, which --forget must see running
+            return {}
         if reply.status != 200:
             raise Obstacle(HANGING_DISK if reply.status == DISK_HANGS else "")
         return cast(Message, parse_json(reply.body.decode()))

@@ -229,6 +229,19 @@ def test_only_a_fresh_and_signed_answer_allows_clear_text(seal, answer):
             zs3_dist.Link(address, SECONDS, transport)
 
 
+@pytest.mark.parametrize(("status", "is_old"), [(404, True), (400, False), (503, False)])
+def test_a_node_from_before_the_pulse_is_seen_to_be_running(seal, status, is_old):
+    class Peer(Handler):
+        def do_POST(self):
+            mac = self.headers["x-zs3-seal"].split()[-1]
+            self.reply(status, b"{}", seal.proof(mac, status, b"{}"))
+
+    transport = KeyTransport(seal)
+    with serving(Peer) as address, contextlib.suppress(zs3_dist.Obstacle):
+        zs3_dist.Link(address, SECONDS, transport).socket.close()
+    assert transport.report([address])["clear_text"] == [address] * is_old
+
+
 @pytest.fixture
 def clock(monkeypatch):
     """The cluster's clock, which a test can move forward."""
