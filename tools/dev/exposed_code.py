@@ -118,7 +118,9 @@ STAGES = {
         (2,),
         "server/serving/refusal_reasons program/extensions",
     ),
-    "Extensions": Stage("What `zs3 server` adds", "", (), "extensions _minio _remote"),
+    "Extensions": Stage(
+        "What `zs3 server` adds", "", (), "extensions _minio _remote server/accounts"
+    ),
 }
 
 WITH_PACKAGES = f"import sys; sys.path.append({str(Path(coverage.__file__).parents[1])!r})"

@@ -106,7 +106,7 @@ def sections_of(server):
 def failed_reload(site):
     site.start()
     yield
-    site.credentials.write_text("a line without colons\n")
+    site.credentials.write_text(f"{CREDENTIALS}a line without colons\n")
     site.reload()
     yield
     site.credentials.write_text(CREDENTIALS)

@@ -68,7 +68,7 @@ def test_the_guide_turns_a_server_into_three_nodes():
         expected = served_by(move.s3)
         move.stop()
         assert has_shown_output(convert)
-        (move.top / "credentials").write_text("\n".join(map(":".join, (ADMIN, APP))))
+        (move.top / "credentials").write_text(":".join(ADMIN))
         for number, commands in enumerate((first, other, other)):
             shell = nodes.enter_context(started(*script(commands, number)))
             nodes.callback(os.killpg, shell.process.pid, signal.SIGTERM)  # the node is its child

@@ -43,6 +43,11 @@ INTENDED = {
         "A missing object is 404 for whoever may list the bucket": lambda d: (
             d.old.is_denied and d.new.status == 404 and has(r"(GET|HEAD) /BUCKET/", d.step.example)
         ),
+        "CreateMultipartUpload enforces its condition": lambda d: (
+            d.step.operation == "CreateMultipartUpload"
+            and not zs3.CONDITIONS.isdisjoint(d.step.example.headers)
+            and (d.old.status, d.new.status) in ((200, 404), (200, 412), (200, 501))
+        ),
         "?zs3-usage is a new operation": lambda d: (
             d.step.operation == "GetBucketUsage" and d.old.status == 501
         ),

@@ -66,7 +66,7 @@ READS = {
     "GetObject", "HeadObject", "GetObjectAttributes", "GetObjectTagging", "GetObjectAcl",
     "ListObjectAnnotations",
 }  # fmt: skip
-LISTS = {"ListObjects", "ListObjectsV2", "ListObjectVersions"}
+LISTS = {"ListObjects", "ListObjectsV2", "ListObjectVersions", "GetBucketUsage"}
 WRITES = {  # the sample of DeleteObjects names a version, so it counts as denied
     "PutObject", "PostObject", "CopyObject", "DeleteObject", "ListParts",
     "CreateMultipartUpload", "UploadPart", "UploadPartCopy", "CompleteMultipartUpload",
@@ -340,7 +340,9 @@ def test_this_release_reads_the_keys_of_1_11(tmp_path):
         ) == {"head"}
     with Server(*options, data=data) as current:
         root = current.client("photos")
-        assert stored_keys(root) == described
+        keys = stored_keys(root)
+        assert keys.keys() == described.keys()
+        assert all(keys[name].items() >= key.items() for name, key in described.items())
         for credential in credentials:
             assert implied_rights(root, root.using(credential)) >= EVERY_IMPLIED_RIGHT - {"set ACL"}
 
