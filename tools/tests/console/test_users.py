@@ -20,7 +20,7 @@ def test_each_role_sees_only_buttons_that_work(
     for key in ("a", "a", "deleted"):
         s3.put_object(Bucket="photos", Key=key, Body=b"x")
     s3.delete_object(Bucket="photos", Key="deleted")
-    new = ["Upload", "Upload folder", "New folder", "Deleted files"]
+    new = ["Upload", "Upload folder", "New folder", "Deleted files", "Space"]
     for access, secret, at_root, in_folder, of_file, of_version, of_deleted in (
         (
             "ANN",
@@ -40,7 +40,7 @@ def test_each_role_sees_only_buttons_that_work(
             ["Restore"],
             ["Versions", "Restore"],
         ),
-        ("BOB", "third", [], ["Deleted files"], ["Versions"], [], ["Versions"]),
+        ("BOB", "third", [], ["Deleted files", "Space"], ["Versions"], [], ["Versions"]),
     ):
         tab = Tab(browser, versioned.url)
         tab.sign_in(access, secret)
