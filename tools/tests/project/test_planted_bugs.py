@@ -23,6 +23,13 @@ def test_each_row_fits_the_code():
         pytest.fail(f"Update these rows:\n{problems}", pytrace=False)
 
 
+@pytest.mark.slow
+def test_each_planted_function_compiles():
+    for mutant in map(rows.mutant_of, rows.ROWS):
+        if mutant.file.endswith(".py") and not mutant.name.isupper():
+            assert sources.function_codes(mutant)
+
+
 def test_an_outdated_row_is_reported_with_its_line_and_the_closest_text():
     row = rows.ROWS[0]
     assert row.function.split(":")[1] in rows.outdated([row._replace(function="zs3.py:gone")])
