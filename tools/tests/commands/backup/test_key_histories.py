@@ -135,7 +135,7 @@ EVENTS = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lives", [2, pytest.param(200, marks=pytest.mark.heavy)])
+@pytest.mark.parametrize("lives", [6, pytest.param(200, marks=pytest.mark.heavy)])
 @pytest.mark.timeout(1800)
 def test_no_restore_silently_brings_back_a_revoked_key(lives):
     @settings(max_examples=lives, deadline=None, derandomize=True)

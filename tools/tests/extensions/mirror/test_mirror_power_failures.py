@@ -1,6 +1,8 @@
 """Whatever the target has been sent, the disk has that object, or an entry that gives it up."""
 
 import contextlib
+import errno
+import functools
 import os
 import sys
 import threading
@@ -8,9 +10,11 @@ from pathlib import Path
 
 import pytest
 
+import zs3
 from support.client import Client
 from support.mirror_site import Site, contents
 from support.mirrors import history
+from support.writes import LOCKING, configure, deny_reading, set_legal_hold
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
@@ -186,6 +190,55 @@ def test_an_upload_is_not_sent_before_it_is_flushed(site, disk):
     sender.join()
     assert seen == [b"first"]
     assert_follows(site, k=b"third")
+
+
+@contextlib.contextmanager
+def failing_during_flush(site, disk, path, undo):
+    """During the next flush of a path, send the queue. Then the power fails, which calls undo()."""
+
+    def send_and_fail():
+        site.heal()
+        sender.start()
+        sender.join(0.5)
+        site.reject("SlowDown")
+        undo()
+        raise OSError(errno.EIO, "the power has failed")
+
+    def send():
+        with other_client(site) as s3:
+            s3.put("other")
+
+    sender = threading.Thread(target=send)
+    site.clock.seconds += 70  # a rejected change is due again
+    disk.during_flush[path] = send_and_fail
+    yield
+    sender.join()
+    disk.cut()
+
+
+def test_a_legal_hold_that_a_power_failure_undoes_raises_no_alarm(site, disk):
+    site.options["extension"] = "mirror,object-lock"
+    site.start()
+    site.enable_versioning()
+    configure(site.here, "object-lock", LOCKING).ok()
+    version = site.here.put("k", b"body").ok().headers["x-amz-version-id"]
+    site.reject("SlowDown")
+    site.here.on_key("DELETE", "k", "tagging").ok()
+    file = site.bucket / "k"
+    undo = functools.partial(os.setxattr, file, zs3.XATTR, os.getxattr(file, zs3.XATTR))
+    with failing_during_flush(site, disk, file, undo):
+        assert set_legal_hold(site.here, "k", version).status >= 500
+    site.assert_well(k=b"body", other=b"")
+
+
+def test_a_policy_that_a_power_failure_undoes_raises_no_alarm(site, disk):
+    site.reject("SlowDown")
+    deny_reading(site.here, "first").ok()
+    file = site.data / ".meta" / site.here.bucket / "created"
+    undo = functools.partial(file.write_bytes, file.read_bytes())
+    with failing_during_flush(site, disk, file.parent, undo):
+        assert deny_reading(site.here, "second").status >= 500
+    site.assert_well(other=b"")
 
 
 def test_ordinary_changes_flush_one_entry_at_most(site, disk):
