@@ -340,9 +340,9 @@ def test_this_release_reads_the_keys_of_1_11(tmp_path):
         ) == {"head"}
     with Server(*options, data=data) as current:
         root = current.client("photos")
-        keys = stored_keys(root)
-        assert keys.keys() == described.keys()
-        assert all(keys[name].items() >= key.items() for name, key in described.items())
+        for preset, key in described.items():  # each key is named after its preset
+            key.update(expires=None, scope={"preset": preset, "buckets": ["photos"], "prefix": ""})
+        assert stored_keys(root) == described
         for credential in credentials:
             assert implied_rights(root, root.using(credential)) >= EVERY_IMPLIED_RIGHT - {"set ACL"}
 
