@@ -18,7 +18,7 @@ from support.servers import (
     NODE_THAT_LOGS_WRITES,
     Server,
     distributed,
-    wait_for_peers,
+    enter_nodes,
     wait_until,
 )
 from support.versions import delete_versions, id_of, versions
@@ -169,11 +169,7 @@ def test_a_clusters_batch_has_the_results_of_single_deletions(tmp_path, nodes, r
     rng = random.Random(nodes)
     outcomes = set()
     with contextlib.ExitStack() as stack:
-        servers = []
-        for number in range(nodes):
-            options = {"data": tmp_path / str(number), "command": "server", "prelude": NODE}
-            servers.append(stack.enter_context(Server(ACL, *distributed(servers), **options)))
-        wait_for_peers(servers)
+        servers = enter_nodes(stack, tmp_path, nodes, ACL, command="server")
         singly, at_once = twins = [
             Twin(stack.enter_context(contextlib.closing(server.client(bucket))))
             for server, bucket in ((servers[0], "singly"), (servers[-1], "at-once"))

@@ -21,13 +21,11 @@ from support.proxies import nginx_command
 from support.servers import (
     ACL,
     HERE,
-    NODE,
     Server,
-    distributed,
+    enter_nodes,
     reachable,
     run_zs3,
     running_program,
-    wait_for_peers,
     wait_until,
 )
 from support.signatures import ADMIN
@@ -209,11 +207,7 @@ def test_through_a_proxy_an_owner_manages_keys_and_space(proxy: Any, tmp_path: P
 @pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
 def test_through_a_proxy_an_owner_manages_a_cluster(tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
-        nodes: list[Server] = []
-        for number in range(3):
-            node = Server(ACL, *distributed(nodes), data=tmp_path / f"{number}", prelude=NODE)
-            nodes.append(stack.enter_context(node))
-        wait_for_peers(nodes)
+        nodes = enter_nodes(stack, tmp_path, 3, ACL)
         port = stack.enter_context(running_proxy(nginx, tmp_path, nodes[0].port))
         url = f"https://localhost:{port}"
         zs3 = functools.partial(command_through, port, tmp_path)
