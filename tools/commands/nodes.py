@@ -31,7 +31,12 @@ from collections.abc import Iterator
 from typing import Any
 
 from ..server.formatting import format_bytes, format_table, plural
-from ._command_line.admin_client import AdminClient, ServerError, add_server_options, major_version
+from ._command_line.admin_client import (
+    AdminClient,
+    ServerError,
+    add_server_options,
+    is_before_version_3,
+)
 from ._command_line.arguments import new_parser, parse_options
 from ._command_line.node_rows import NODE_COLUMNS, node_row
 from ._command_line.output import print_result, tell
@@ -41,7 +46,6 @@ type Json = dict[str, Any]
 POLL_SECONDS = 0.5
 RESTART_SECONDS = 60.0  # how long the node that reports a handover's progress may be unavailable
 PROGRESS_SECONDS = 5.0  # between two lines of progress
-FIRST_RELEASE = 3  # the major version of the first nodes that serve /_zs3/removal
 COLUMNS = NODE_COLUMNS[: NODE_COLUMNS.index("REPAIR")]
 OUTCOMES = {
     "left": "Node {address} has handed over its blocks, and has left the cluster. Once it has"
@@ -168,7 +172,7 @@ def remove(client: AdminClient, options: argparse.Namespace) -> Json:
 def change_nodes(client: AdminClient, options: argparse.Namespace) -> tuple[Json, list[str]]:
     """Remove or keep a node. Return the result for --json, and the lines to print otherwise."""
     cluster = cluster_of(client)
-    if major_version(cluster) < FIRST_RELEASE:
+    if is_before_version_3(cluster):
         raise ServerError(
             f"{client.url} runs zs3 {cluster['version']}, which cannot remove nodes on request. Ask"
             " a newer node with --host and --port, or upgrade this node first."

@@ -25,7 +25,7 @@ from ._command_line.admin_client import (
     AdminClient,
     ServerError,
     add_server_options,
-    major_version,
+    is_before_version_3,
     require_extension,
 )
 from ._command_line.arguments import new_parser, parse_options
@@ -34,13 +34,12 @@ from ._command_line.output import print_result, tell
 type Json = dict[str, Any]
 
 REMOVAL = "none"
-FIRST_RELEASE = 3  # the major version of the first servers that store quotas
 
 
 def run(client: AdminClient, bucket: str, size: str | None) -> Json:
     """Make the change, if any, and return the bucket's quota and usage. Raises ServerError."""
     report = client.status()
-    if major_version(report) < FIRST_RELEASE:
+    if is_before_version_3(report):
         raise ServerError(f"zs3 {report['version']} has only the option --quota. Upgrade it.")
     require_extension(report, "usage")
     if size is None:

@@ -45,7 +45,7 @@ from zs3 import (
 
 from ..server.api import ServerApi
 from ..server.serving.held_log import HELD_LOG
-from ..server.storage.files import look_up_for_long
+from ..server.storage.files import lasting_cache
 from ..server.storage.nodes import node_of
 from .arguments import Arguments, make_settings, read_arguments
 from .data_directory import open_store, prepare_folder
@@ -282,7 +282,7 @@ class RunningServer(contextlib.AbstractContextManager["RunningServer"]):
                 client.close()
             self._running.close()
             names_to_store.cache_clear()
-            look_up_for_long.cache_clear()
+            lasting_cache.cache_clear()
             brief_cache.cache_clear()  # these caches would keep the server in memory
 
     def __exit__(self, *_: object) -> None:

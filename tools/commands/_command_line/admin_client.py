@@ -86,9 +86,9 @@ def find_admin(acl: str | None) -> zs3.Credential:
     raise ValueError("--acl has no admin who may use all buckets")
 
 
-def major_version(report: dict[str, Any]) -> int:
-    """Return the first number of the version in a status report."""
-    return int(report["version"].partition(".")[0])
+def is_before_version_3(report: dict[str, Any]) -> bool:
+    """Return whether a status report is from a server that lacks `zs3 nodes` and `zs3 quota`."""
+    return int(report["version"].partition(".")[0]) < 3
 
 
 def require_extension(report: dict[str, Any], name: str) -> None:

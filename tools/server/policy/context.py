@@ -200,8 +200,10 @@ class PolicyContext:
         now = request.settings.now(date)
         return str(max(int((now - (parse_amz_date(date) if date else 0)) * 1000), 0))
 
-    def resolve(self, patterns: Sequence[str]) -> list[str]:
-        """Replace the policy variables in patterns. Omit a pattern if a variable has no value."""
+    def resolve(self, statement: Statement, patterns: list[str]) -> list[str]:
+        """Replace the variables in a statement's patterns. Omit a pattern that lacks a value."""
+        if not statement.has_variables:
+            return patterns
 
         def replacement(found: re.Match[str]) -> str:
             name = unescaped(found[1]).strip()
@@ -276,8 +278,7 @@ class PolicyContext:
 
     def covers(self, statement: Statement) -> bool:
         """Return whether a statement's Resource or NotResource matches."""
-        resources = statement.resources
-        patterns = self.resolve(resources) if statement.has_variables else resources
+        patterns = self.resolve(statement, statement.resources)
         return self.has_resource(patterns) != statement.not_resource
 
     def applies(self, statement: Statement) -> bool:
@@ -308,8 +309,7 @@ class PolicyContext:
         if self.is_unknown(key):
             self.unknown_keys |= {key}
             return statement.effect == "Deny"
-        resolve = self.resolve if statement.has_variables else list
-        return self.holds(operator, key, resolve(values))
+        return self.holds(operator, key, self.resolve(statement, values))
 
     def cause(self, policy: Policy, denial: Statement | None) -> str:
         """Return the sentences that tell the client why a policy refuses this name."""

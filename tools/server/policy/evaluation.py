@@ -134,7 +134,7 @@ def _allowed_prefixes(statement: Statement, name: PolicyContext) -> list[str]:
     is_limit = prefixes and statement.effect == "Allow" and name.has_key("s3:prefix")
     if not (is_limit and name.applies(statement._replace(conditions=others))):
         return []
-    return name.resolve(prefixes) if statement.has_variables else prefixes
+    return name.resolve(statement, prefixes)
 
 
 def _prefix_advice(statements: Sequence[Statement], names: RequestNames) -> str:

@@ -83,7 +83,7 @@ class AnonymousAccess(Access):
         if not (is_public(statement) and (statement.actions or statement.not_action)):
             return False
         try:
-            has_resources = statement.not_resource or self.resolve(statement.resources)
+            has_resources = statement.not_resource or self.resolve(statement, statement.resources)
         except UnknownValue:
             has_resources = True
         return bool(has_resources) and self.meets_conditions(statement)
@@ -105,7 +105,7 @@ class AnonymousAccess(Access):
         """Return whether the decision is for all objects, but the statement names only some."""
         if self.request.key or not is_on_object(self.action):
             return False
-        patterns = [each for each in self.resolve(statement.resources) if "/" in each]
+        patterns = [each for each in self.resolve(statement, statement.resources) if "/" in each]
         return bool(patterns) and f"{self.request.bucket}/*" not in patterns
 
 

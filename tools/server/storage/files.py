@@ -75,7 +75,7 @@ _PUT_OFF = ContextVar[Batch | None]("_PUT_OFF", default=None)  # see ServerFiles
 
 
 # Unlike the cache of cached_briefly(), this cache outlasts a second.
-look_up_for_long = functools.lru_cache(1024)(guarded_look)
+lasting_cache = functools.lru_cache(1024)(guarded_look)
 
 
 def noted_time(files: Files, name: str) -> int:
@@ -203,7 +203,7 @@ class ServerFiles(Files):
         except PermissionError:  # the other file systems reserve their name in every directory
             return keeps_names(self.temp_folder(bucket), (name,))
         # The directory may be large and changing. An inode that it has listed once stays ordinary.
-        was_listed = look_up_for_long(type(self)._is_listed, self, path, inode_key(status))
+        was_listed = lasting_cache(type(self)._is_listed, self, path, inode_key(status))
         return was_listed or self._is_listed(path)
 
     def note_damage(self, bucket: str, key: str, rotten: Sequence[int] = ()) -> None:

@@ -265,7 +265,7 @@ def test_a_variable_is_plain_text_in_the_old_policy_version(version, key):
 def test_a_missing_value_meets_no_plain_condition_and_fills_no_variable():
     context = context_of(None, "GetObject")
     assert not applies(context, Condition={"StringLike": {"aws:Referer": "*"}})
-    assert context.resolve(["${unknown}", "${aws:username}"]) == []
+    assert not applies(context, Resource="arn:aws:s3:::bucket/${aws:username}*")
 
 
 @pytest.mark.parametrize("effect", ["Allow", "Deny"])
