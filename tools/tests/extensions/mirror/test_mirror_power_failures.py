@@ -15,6 +15,7 @@ from support.client import Client
 from support.mirror_site import Site, contents
 from support.mirrors import history
 from support.writes import LOCKING, configure, deny_reading, set_legal_hold
+from zs3_tools.extensions._mirror import configuration
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
@@ -238,6 +239,51 @@ def test_a_policy_that_a_power_failure_undoes_raises_no_alarm(site, disk):
     undo = functools.partial(file.write_bytes, file.read_bytes())
     with failing_during_flush(site, disk, file.parent, undo):
         assert deny_reading(site.here, "second").status >= 500
+    site.assert_well(other=b"")
+
+
+def fail_after_wait(site, disk, write, flushed, unflushed):
+    """Send the queue. After each wait for flushes, a change shows until the target is asked."""
+
+    def wait_and_change(*arguments):
+        wait(*arguments)
+        write(unflushed)
+        waits.append(arguments)
+
+    waits = []
+    wait = configuration.wait_for_flush
+    site.target.set_gate(lambda _: write(flushed))
+    site.clock.seconds += 70  # a rejected change is due again
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(configuration, "wait_for_flush", wait_and_change)
+        site.put(other=b"")
+    assert waits
+    disk.cut()
+
+
+def test_a_legal_hold_that_is_set_after_the_wait_for_flushes_is_not_sent(site, disk):
+    site.options["extension"] = "mirror,object-lock"
+    site.start()
+    site.enable_versioning()
+    configure(site.here, "object-lock", LOCKING).ok()
+    version = site.here.put("k", b"body").ok().headers["x-amz-version-id"]
+    site.reject("SlowDown")
+    file = site.bucket / "k"
+    set_legal_hold(site.here, "k", version).ok()
+    unflushed = os.getxattr(file, zs3.XATTR)
+    set_legal_hold(site.here, "k", version, "OFF").ok()
+    write = functools.partial(os.setxattr, file, zs3.XATTR)
+    fail_after_wait(site, disk, write, os.getxattr(file, zs3.XATTR), unflushed)
+    site.assert_well(k=b"body", other=b"")
+
+
+def test_a_policy_that_is_set_after_the_wait_for_flushes_is_not_sent(site, disk):
+    site.reject("SlowDown")
+    file = site.data / ".meta" / site.here.bucket / "created"
+    deny_reading(site.here, "unflushed").ok()
+    unflushed = file.read_bytes()
+    deny_reading(site.here, "flushed").ok()
+    fail_after_wait(site, disk, file.write_bytes, file.read_bytes(), unflushed)
     site.assert_well(other=b"")
 
 

@@ -408,6 +408,11 @@ def test_a_refused_listing_names_the_clients_own_prefixes(server, site):
     assert '"all/' in logged(server, site.session(home).on_bucket("GET"))[-1]
 
 
+def test_the_log_fills_in_the_variables_of_a_bucket_policys_prefixes(server, site):
+    site.with_policy(allow("ListBucket", "photos", StringLike={"s3:prefix": "${aws:username}/*"}))
+    assert 'matches "guest/*"' in logged(server, site.client(GUEST).on_bucket("GET"))[-1]
+
+
 def test_narrowed_credentials_do_not_learn_the_prefixes_of_their_parent(server, site):
     def listing(*prefixes):
         limited = allow("ListBucket", "photos", StringLike={"s3:prefix": prefixes})
