@@ -148,7 +148,7 @@ def test_the_documented_cache_settings_keep_signed_requests_apart(
 def old_release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The zs3.py of an earlier release, beside its extensions."""
     folder = tmp_path_factory.mktemp("release")
-    paths = ("zs3.py", "tools/extensions", "tools/_minio", "tools/_remote")
+    paths = ("zs3.py", "tools/extensions", "tools/_minio", "tools/_shared")
     unpack(RELEASES[request.param], folder, *paths)
     return folder / "zs3.py"
 

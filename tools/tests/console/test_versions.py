@@ -210,6 +210,7 @@ def test_an_unversioned_bucket_has_no_buttons_for_versions(tab: Tab, s3: Any) ->
         "Upload",
         "Upload folder",
         "New folder",
+        "Space",
         "Download",
         "Share",
         "Move",

@@ -30,7 +30,7 @@ def test_many_suites_keep_the_laws(seed, tmp_path):
 @pytest.mark.heavy
 @pytest.mark.parametrize(("law", "seed"), [("real", 0), ("order", 1), ("alone", 1)])
 def test_release_1_15_breaks_each_law(law, seed, tmp_path):
-    paths = ("zs3.py", "tools/_minio", "tools/_remote", "tools/extensions", "tools/testing")
+    paths = ("zs3.py", "tools/_minio", "tools/_shared", "tools/extensions", "tools/testing")
     unpack(RELEASES["1.15.0"], tmp_path / "release", *paths)
     (tmp_path / "release/tools/__init__.py").touch()  # or Python would prefer the installed tools
     (tmp_path / "release/zs3_tools").symlink_to("tools")
