@@ -182,15 +182,11 @@ class Uploader:
 
     def put_tags(self, bucket: str, key: str, tags: Mapping[str, str], version: str = "") -> bool:
         """Replace the tags of an object. Return False if the target cannot store them."""
-        query = {"tagging": ""} | version_query(version)
-        rows = [xml(Key=name, Value=value) for name, value in tags.items()]
-        # Also without tags: a server that lacks DeleteObjectTagging would delete the object.
-        body = xml(Tagging=xml(TagSet=xml(Tag=rows))).encode()
         try:
             if not self._is_tagging_safe(bucket):
                 self.note_limitation("tags", NO_TAGGING)
                 return False
-            self.client.request("PUT", bucket, key, query, body=body)
+            self._send_tags(bucket, key, tags, version)
         except RemoteError as error:
             # An archive's key should be append-only, and such a key may not change tags.
             if error.code == "AccessDenied" and self.client.endpoint.keeps_evicted:
@@ -203,6 +199,28 @@ class Uploader:
             self.note_limitation("tags", f"{text}; such objects are sent without their tags")
             return False
         return True
+
+    def _send_tags(self, bucket: str, key: str, tags: Mapping[str, str], version: str) -> None:
+        """Replace tags. Avoid DeleteObjectTagging, which some servers take for DeleteObject."""
+        query = {"tagging": ""} | version_query(version)
+        rows = [xml(Key=name, Value=value) for name, value in tags.items()]
+        body = xml(Tagging=xml(TagSet=xml(Tag=rows))).encode()
+        try:
+            self.client.request("PUT", bucket, key, query, body=body)
+        except RemoteError as error:  # moto responds to an empty TagSet with 500
+            if tags or error.status != 500 or not self._is_untagging_safe(bucket):
+                raise
+            self.client.request("DELETE", bucket, key, query)
+
+    def _is_untagging_safe(self, bucket: str) -> bool:
+        """Return whether an empty probe survives DeleteObjectTagging."""
+        key = PROBE_PREFIX + secrets.token_hex(8)
+        version = self.client.request("PUT", bucket, key).headers.get(VERSION_ID, "")
+        try:
+            self.client.request("DELETE", bucket, key, {"tagging": ""})
+            return self.client.head(bucket, key) is not None
+        finally:
+            self._delete_probe(bucket, key, version)
 
     def _is_tagging_safe(self, bucket: str) -> bool:
         """Return whether PutObjectTagging leaves an object's content alone.

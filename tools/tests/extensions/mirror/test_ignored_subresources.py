@@ -64,6 +64,23 @@ def test_a_target_that_takes_the_removal_of_tags_for_a_deletion_keeps_the_copy(s
     assert shown(site.there, "k") == shown(site.here, "k") and not limitations(site)
 
 
+@pytest.mark.parametrize("ignored", ["", "DELETE tagging"])
+def test_a_target_that_fails_on_an_empty_tag_set_loses_the_tags_only_if_it_keeps_the_copy(
+    site, provider, ignored
+):
+    def answer(asked):
+        if asked.method == "PUT" and "?tagging" in asked.target and b"<Tag>" not in asked.body:
+            return error(500, "InternalError")  # as moto does
+        return ignoring(provider, ignored)(asked)
+
+    provider.answer = answer
+    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
+    site.here.on_key("DELETE", "k", "tagging").ok()
+    assert contents(site.there) == {"k": b"1"}
+    assert shown(site.there, "k")[3] == (["1"] if ignored else [])
+    assert site.status()["mirror"]["caught_up"] == (not ignored)
+
+
 def test_a_target_is_tried_again_after_an_outage(site, provider):
     site.put(k=b"1")
     tag(site.here, "k", "1").ok()
