@@ -321,7 +321,7 @@ def test_a_days_use_leaves_memory_and_leftovers_as_they_were(data, closing):
                     with Connection(server.port) as connection:
                         connection.send(signed_put(s3, key, 100) + b"cut off")
             s3.close()
-            wait_until(lambda: not leftovers(data) and len([*process.glob("task/*")]) == 3)
+            wait_until(lambda: not leftovers(data) and len([*process.glob("task/*")]) == 4)
             memory = int(re.search(r"RssAnon:\s*(\d+)", (process / "status").read_text())[1])
             states.append((memory, len([*process.glob("fd/*")]), len([*data.rglob("*")])))
     noon, midnight = states[11], states[-1]
