@@ -93,6 +93,10 @@ def test_a_history_has_the_same_effects(pair, seed):
     assert_alike(pair, (random_call(rng, pair.uploads()) for _ in range(150)), is_history=True)
 
 
+def test_a_bad_header_in_a_missing_bucket_gets_the_same_error(pair):
+    assert_alike(pair, [usual_call("PutObject", Bucket="missing", ChecksumXXHASH64="text")])
+
+
 def test_a_write_during_a_conditional_upload_causes_no_other_difference(pair):
     calls = usual_call("PutObject"), usual_call("CompleteMultipartUpload", IfMatch=ETAG)
     assert_alike(pair, calls, is_history=True)
