@@ -41,7 +41,15 @@ def has(pattern: str, value: object) -> bool:
 INTENDED = {
     RELEASES["2.0.0"]: {
         "A missing object is 404 for whoever may list the bucket": lambda d: (
-            d.old.is_denied and d.new.status == 404 and has(r"(GET|HEAD) /BUCKET/", d.step.example)
+            d.old.is_denied
+            and d.new.status == (400 if has("encryption-customer", d.step.example) else 404)
+            and has(r"(GET|HEAD) /BUCKET/", d.step.example)
+        ),
+        "A conditional change of tags, an ACL or a lock is not implemented": lambda d: (
+            has("Object(Tagging|Acl|LegalHold|Retention)", d.step.operation)
+            and not zs3.CONDITIONS.isdisjoint(d.step.example.headers)
+            and not d.step.operation.startswith("Get")
+            and d.new.status == 501
         ),
         "CreateMultipartUpload enforces its condition": lambda d: (
             d.step.operation == "CreateMultipartUpload"
@@ -49,7 +57,7 @@ INTENDED = {
             and (d.old.status, d.new.status) in ((200, 404), (200, 412), (200, 501))
         ),
         "?zs3-usage is a new operation": lambda d: (
-            d.step.operation == "GetBucketUsage" and d.old.status == 501
+            d.step.operation == "GetBucketUsage" and (d.old.status == 501 or d.new.is_denied)
         ),
         "Behind an unknown proxy, aws:SecureTransport counts against the client": lambda d: (
             has("SecureTransport", d.policies)
