@@ -200,7 +200,7 @@ def failing_during_flush(site, disk, path, undo):
     def send_and_fail():
         site.heal()
         sender.start()
-        sender.join(0.5)
+        sender.join(2)
         site.reject("SlowDown")
         undo()
         raise OSError(errno.EIO, "the power has failed")
