@@ -19,6 +19,7 @@ from zs3_tools.server.features.access_settings import requested_policy
 from zs3_tools.server.features.presigned_post import check_policy
 from zs3_tools.server.features.public_access import public_grants
 from zs3_tools.server.policy.context import PolicyContext
+from zs3_tools.server.policy.statements import Statement
 from zs3_tools.server.serving.console_access import public_access
 
 
@@ -266,6 +267,8 @@ def test_a_missing_value_meets_no_plain_condition_and_fills_no_variable():
     context = context_of(None, "GetObject")
     assert not applies(context, Condition={"StringLike": {"aws:Referer": "*"}})
     assert not applies(context, Resource="arn:aws:s3:::bucket/${aws:username}*")
+    statement = Statement("Allow", ["*"], ["*"], ["*"], [], has_variables=True)
+    assert context.resolve(statement, ["${unknown}", "${aws:username}"]) == []
 
 
 @pytest.mark.parametrize("effect", ["Allow", "Deny"])
