@@ -215,12 +215,9 @@ class Uploader:
     def _is_untagging_safe(self, bucket: str) -> bool:
         """Return whether an empty probe survives DeleteObjectTagging."""
         key = PROBE_PREFIX + secrets.token_hex(8)
-        version = self.client.request("PUT", bucket, key).headers.get(VERSION_ID, "")
-        try:
+        with self._empty_probe(bucket, key):
             self.client.request("DELETE", bucket, key, {"tagging": ""})
             return self.client.head(bucket, key) is not None
-        finally:
-            self._delete_probe(bucket, key, version)
 
     def _is_tagging_safe(self, bucket: str) -> bool:
         """Return whether PutObjectTagging leaves an object's content alone.
@@ -246,9 +243,15 @@ class Uploader:
                 message = f"{error.message} (zs3 first tries tags on a key {PROBE_PREFIX}*)"
                 raise RemoteError(error.status, error.code, message.strip()) from None
         # That error shows nothing, so tag an empty object. SeaweedFS responds with 500.
+        with self._empty_probe(bucket, key):
+            return self._stores_tags_as_object(bucket, key)
+
+    @contextlib.contextmanager
+    def _empty_probe(self, bucket: str, key: str) -> Iterator[None]:
+        """Create an empty object, and delete it afterwards."""
         version = self.client.request("PUT", bucket, key).headers.get(VERSION_ID, "")
         try:
-            return self._stores_tags_as_object(bucket, key)
+            yield
         finally:
             self._delete_probe(bucket, key, version)
 
