@@ -328,7 +328,7 @@ def test_an_old_backup_replaces_nothing_newer_on_the_target(pair: Pair) -> None:
     shutil.rmtree(pair.folder / "first")
     (pair.folder / "backup").rename(pair.folder / "first")
     pair.start_first()
-    pair.first.wait_for_line("1 objects differ on the target.*'photos/k'")
+    pair.first.wait_for_line("differ on the target.*: 1, such as 'photos/k'")
     assert pair.there.get("k").body == b"2"
 
 

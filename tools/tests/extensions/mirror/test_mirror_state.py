@@ -55,7 +55,7 @@ def test_a_new_source_only_adds_and_reports_the_differences_also_later(pair: Pai
         wait_until(lambda: not pair.report()["resyncing"])
         report = pair.report()
         assert report["different_keys"] == ["photos/content", "photos/metadata", "photos/tags"]
-        assert not report["caught_up"] and "3 objects differ" in report["problems"][0]
+        assert not report["caught_up"] and "target: 3, such as" in report["problems"][0]
         assert objects(pair.there) == before | {"missing": shown(pair.here, "missing")}
         pair.first.stop()
     pair.start_first()
