@@ -217,13 +217,19 @@ def failing_during_flush(site, disk, path, undo):
     disk.cut()
 
 
-def test_a_legal_hold_that_a_power_failure_undoes_raises_no_alarm(site, disk):
+def lockable_version(site):
+    """Send the key `k` of a bucket with Object Lock. Then let the target reject changes."""
     site.options["extension"] = "mirror,object-lock"
     site.start()
     site.enable_versioning()
     configure(site.here, "object-lock", LOCKING).ok()
     version = site.here.put("k", b"body").ok().headers["x-amz-version-id"]
     site.reject("SlowDown")
+    return version
+
+
+def test_a_legal_hold_that_a_power_failure_undoes_raises_no_alarm(site, disk):
+    version = lockable_version(site)
     site.here.on_key("DELETE", "k", "tagging").ok()
     file = site.bucket / "k"
     undo = functools.partial(os.setxattr, file, zs3.XATTR, os.getxattr(file, zs3.XATTR))
@@ -262,12 +268,7 @@ def fail_after_wait(site, disk, write, flushed, unflushed):
 
 
 def test_a_legal_hold_that_is_set_after_the_wait_for_flushes_is_not_sent(site, disk):
-    site.options["extension"] = "mirror,object-lock"
-    site.start()
-    site.enable_versioning()
-    configure(site.here, "object-lock", LOCKING).ok()
-    version = site.here.put("k", b"body").ok().headers["x-amz-version-id"]
-    site.reject("SlowDown")
+    version = lockable_version(site)
     file = site.bucket / "k"
     set_legal_hold(site.here, "k", version).ok()
     unflushed = os.getxattr(file, zs3.XATTR)
