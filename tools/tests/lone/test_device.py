@@ -300,6 +300,7 @@ def test_a_clock_that_is_set_does_not_expire_an_upload_in_progress(data, closing
 
 @linux
 @pytest.mark.heavy
+@pytest.mark.timeout(600)  # 8,640 clips take up to two minutes on Python 3.11
 def test_a_days_use_leaves_memory_and_leftovers_as_they_were(data, closing):
     """A camera stores a clip every 10 s and keeps 100 of them. Some clients give up halfway."""
     options = ACL, "--bucket=clips", "--min-part-size=1", "--upload-expiry=0.5s", "--quiet"
