@@ -37,6 +37,17 @@ def ignoring(provider, *requests, drops_tags=False):
     return answer
 
 
+def failing_on_empty_tag_sets(otherwise):
+    """Return an `answer` that responds to an empty TagSet with 500, as moto does."""
+
+    def answer(asked):
+        if asked.method == "PUT" and "?tagging" in asked.target and b"<Tag>" not in asked.body:
+            return error(500, "InternalError")
+        return otherwise(asked)
+
+    return answer
+
+
 def limitations(site):
     return " ".join(site.status()["mirror"]["limitations"])
 
@@ -68,17 +79,47 @@ def test_a_target_that_takes_the_removal_of_tags_for_a_deletion_keeps_the_copy(s
 def test_a_target_that_fails_on_an_empty_tag_set_loses_the_tags_only_if_it_keeps_the_copy(
     site, provider, ignored
 ):
-    def answer(asked):
-        if asked.method == "PUT" and "?tagging" in asked.target and b"<Tag>" not in asked.body:
-            return error(500, "InternalError")  # as moto does
-        return ignoring(provider, ignored)(asked)
-
-    provider.answer = answer
+    provider.answer = failing_on_empty_tag_sets(ignoring(provider, ignored))
     site.here.put("k", b"1", x_amz_tagging="t=1").ok()
     site.here.on_key("DELETE", "k", "tagging").ok()
     assert contents(site.there) == {"k": b"1"}
     assert shown(site.there, "k")[3] == (["1"] if ignored else [])
     assert site.status()["mirror"]["caught_up"] == (not ignored)
+
+
+def test_a_target_that_fails_on_an_empty_tag_set_untags_only_the_named_version(site, provider):
+    provider.answer = failing_on_empty_tag_sets(provider.forward)
+    site.enable_versioning()
+    old = site.here.put("k", b"old", x_amz_tagging="t=1").ok().headers["x-amz-version-id"]
+    copy = site.there.head("k").ok().headers["x-amz-version-id"]
+    site.here.put("k", b"new", x_amz_tagging="t=2").ok()
+    site.here.on_key("DELETE", "k", {"tagging": "", "versionId": old}).ok()
+    assert shown(site.there, "k", {"versionId": copy})[3] == []
+    assert shown(site.there, "k")[3] == ["2"]
+
+
+def test_a_target_that_fails_on_new_tags_keeps_the_old_tags_until_it_recovers(site, provider):
+    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
+    provider.answer = lambda asked: (
+        error(500, "InternalError")
+        if asked.method == "PUT" and "/k?tagging" in asked.target
+        else provider.forward(asked)
+    )
+    tag(site.here, "k", "2").ok()
+    assert shown(site.there, "k")[3] == ["1"] and not site.status()["mirror"]["caught_up"]
+    provider.answer = provider.forward
+    site.wait(61)
+    assert shown(site.there, "k")[3] == ["2"]
+
+
+def test_a_probe_is_deleted_even_if_the_target_refuses_to_remove_its_tags(site, provider):
+    provider.answer = failing_on_empty_tag_sets(provider.forward)
+    site.reject(
+        "AccessDenied", lambda request: request.method == "DELETE" and "tagging" in request.query
+    )
+    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
+    site.here.on_key("DELETE", "k", "tagging").ok()
+    assert contents(site.there) == {"k": b"1"} and "AccessDenied" in site.problems()
 
 
 def test_a_target_is_tried_again_after_an_outage(site, provider):
