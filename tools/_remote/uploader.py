@@ -123,6 +123,7 @@ class Uploader:
         # By bucket, once the target has shown what it makes of PutObjectTagging
         self._understands_tagging: set[str] = set()
         self._mistakes_tagging: set[str] = set()
+        self._understands_untagging: dict[str, bool] = {}  # the same for DeleteObjectTagging
         self._unfinished: dict[tuple[str, str], Unfinished] = {}  # by bucket and key
 
     def note_limitation(self, subject: str, text: str) -> None:
@@ -213,11 +214,15 @@ class Uploader:
             self.client.request("DELETE", bucket, key, query)
 
     def _is_untagging_safe(self, bucket: str) -> bool:
-        """Return whether an empty probe survives DeleteObjectTagging."""
-        key = PROBE_PREFIX + secrets.token_hex(8)
-        with self._empty_probe(bucket, key):
-            self.client.request("DELETE", bucket, key, {"tagging": ""})
-            return self.client.head(bucket, key) is not None
+        """Return whether the target allows DeleteObjectTagging, and an empty probe survives it."""
+        if bucket not in self._understands_untagging:
+            key = PROBE_PREFIX + secrets.token_hex(8)
+            has_survived = False
+            with tolerating(), self._empty_probe(bucket, key):
+                self.client.request("DELETE", bucket, key, {"tagging": ""})
+                has_survived = self.client.head(bucket, key) is not None
+            self._understands_untagging[bucket] = has_survived
+        return self._understands_untagging[bucket]
 
     def _is_tagging_safe(self, bucket: str) -> bool:
         """Return whether PutObjectTagging leaves an object's content alone.

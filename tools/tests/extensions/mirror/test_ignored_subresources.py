@@ -112,14 +112,26 @@ def test_a_target_that_fails_on_new_tags_keeps_the_old_tags_until_it_recovers(si
     assert shown(site.there, "k")[3] == ["2"]
 
 
-def test_a_probe_is_deleted_even_if_the_target_refuses_to_remove_its_tags(site, provider):
+@pytest.mark.parametrize("refusal", ["AccessDenied", "NotImplemented"])
+def test_a_target_that_fails_on_an_empty_tag_set_for_a_while_loses_the_tags_later(
+    site, provider, refusal
+):
     provider.answer = failing_on_empty_tag_sets(provider.forward)
-    site.reject(
-        "AccessDenied", lambda request: request.method == "DELETE" and "tagging" in request.query
-    )
+    site.reject(refusal, lambda request: request.method == "DELETE" and "tagging" in request.query)
     site.here.put("k", b"1", x_amz_tagging="t=1").ok()
     site.here.on_key("DELETE", "k", "tagging").ok()
-    assert contents(site.there) == {"k": b"1"} and "AccessDenied" in site.problems()
+    assert contents(site.there) == {"k": b"1"} and "InternalError" in site.problems()
+    provider.answer = provider.forward
+    site.wait(61)
+    assert shown(site.there, "k")[3] == [] and not limitations(site)
+
+
+def test_a_target_that_deletes_the_probe_gets_no_second_probe(site, provider):
+    provider.answer = failing_on_empty_tag_sets(ignoring(provider, "DELETE tagging"))
+    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
+    site.here.on_key("DELETE", "k", "tagging").ok()
+    site.wait(61)
+    assert sum("DELETE" in each and "?tagging" in each for each in provider.writes()) == 1
 
 
 def test_a_target_is_tried_again_after_an_outage(site, provider):
