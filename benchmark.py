@@ -13,7 +13,7 @@
 This command produces the comparison and the chart of docs/performance.md:
 
     python benchmark.py zs3-app zs3 zs3-no-fsync zs3-lone minio-app garage \\
-        zs3-cluster zs3-no-fsync-cluster garage-cluster --seconds 1 --rounds 2 \\
+        zs3-cluster zs3-no-fsync-cluster garage-cluster \\
         --workloads comparison --markdown --picture docs/benchmark.svg
 
 In each round, the servers take turns at each workload. A machine can slow down during a run: ext4
