@@ -72,8 +72,8 @@ def get_usage(store: Store, request: Request) -> Response:
         "Content-Type": "application/x-ndjson",
         "Cache-Control": "no-store",
         "X-Accel-Buffering": "no",  # for nginx
-        "Connection": "close",
     }
+    request.headers["connection"] = "close"  # see the end of Counting.chunks
     if request.version == "HTTP/1.1":
         headers["Transfer-Encoding"] = "chunked"
     return Response(200, headers, Stream(Counting(request, tally, forecast), 0, sys.maxsize))

@@ -3,10 +3,13 @@
 import contextlib
 import json
 import os
+import re
+import socket
 import sys
 
 import pytest
 
+from support.client import head_bytes
 from support.servers import ACL, CHANGED, Server
 from support.signatures import READER
 from support.usage import figures, folder_usage
@@ -77,6 +80,18 @@ def test_an_anonymous_client_cannot_count_a_public_bucket(s3):
     set_policy(s3, "Allow", ["ListBucket"])
     s3.unsigned("GET", f"/{s3.bucket}").ok()
     assert s3.unsigned("GET", f"/{s3.bucket}?zs3-usage").error == "AccessDenied"
+
+
+@pytest.mark.parametrize("version", ["HTTP/1.0", "HTTP/1.1"])
+@pytest.mark.parametrize("wish", ["close", "keep-alive"])
+def test_a_count_says_once_that_it_closes_the_connection(disk, version, wish):
+    path, query = f"/{disk.bucket}", "zs3-usage="
+    headers = disk.signed_head("GET", path, query) | {"connection": wish}
+    with socket.create_connection(("127.0.0.1", disk.ports[0]), timeout=30) as connection:
+        connection.sendall(head_bytes("GET", f"{path}?{query}", headers, version))
+        response = connection.makefile("rb").read()
+    assert response.startswith(b"HTTP/1.1 200")
+    assert re.findall(rb"(?i)\nconnection: (\S+)", response) == [b"close"]
 
 
 def test_a_bad_request_is_rejected_before_the_count(s3):
