@@ -40,7 +40,7 @@ def folded(fields: dict[str, Any]) -> dict[str, Any]:
 
 def decode_json(text: str) -> Any:
     """Parse JSON in either form of Base64, with or without padding. Raises ValueError."""
-    return json.loads(base64.urlsafe_b64decode(f"{text}=="))
+    return json.loads(base64.b64decode(text.replace("-", "+").replace("_", "/"), padded=False))
 
 
 def stored_statements(policy: dict[str, Any]) -> list[StatementJson]:

@@ -71,7 +71,7 @@ def format_families(families: Iterable[Family], common_labels: Mapping[str, str]
 
 def decode_segment(text: str) -> bytes:
     """Decode a segment of a JSON Web Token. Raises ValueError."""
-    return base64.urlsafe_b64decode(f"{text}==")
+    return base64.b64decode(text, b"-_", padded=False, ignorechars=b"=")
 
 
 def known_user(request: Request, access: str) -> Credential | None:

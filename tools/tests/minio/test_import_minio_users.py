@@ -161,6 +161,13 @@ def test_a_service_account_gets_what_both_its_parent_and_its_own_policy_allow(ac
     }
 
 
+@pytest.mark.filterwarnings("error")
+def test_a_service_accounts_policy_can_have_every_character_of_base64(accounts):
+    accounts.user("app", "readwrite")
+    accounts.service_account("less", "app", allow(READ, PHOTOS) | {"Sid": "??????>>>>>>"})
+    assert accounts.roles()["less"] == "reader@photos"
+
+
 def test_an_account_is_left_out_with_the_reason_if_its_permissions_are_not_certain(accounts):
     accounts.user("app", "readwrite")
     accounts.user("former", "readwrite", status="off")

@@ -259,6 +259,12 @@ def test_mixed_credentials_and_altered_tokens_are_rejected(server: Server, wrong
         assert refused(s3.list_buckets) == "InvalidToken"
 
 
+def test_a_token_from_aws_is_rejected_without_a_warning_of_python(server: Server) -> None:
+    s3 = client(server, "s3", assume(server) | {"SessionToken": "IQoJb3/+Z2luX2Vj"})
+    assert refused(s3.list_buckets) == "InvalidToken"
+    assert not [line for line in server.lines if "FutureWarning" in line]
+
+
 @pytest.mark.parametrize(("code", "given"), [
     ("ValidationError", {"DurationSeconds": 899}), ("ValidationError", {"DurationSeconds": 43_201}),
     ("ValidationError", {"PolicyArns": [{"arn": "arn:aws:iam::aws:policy/ReadOnlyAccess"}]}),
