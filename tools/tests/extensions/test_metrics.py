@@ -231,6 +231,7 @@ def test_promtool_accepts_the_metrics(server: Server) -> None:
 AUTHORIZATIONS = {
     "basic": (lambda: basic(READER), 200),
     "bearer": (lambda: bearer(READER), 200),
+    "bearer with padding": (lambda: f"{bearer(READER)}==", 200),
     "none": (lambda: "", 401),
     "expired": (lambda: bearer(READER, -1), 401),
     "wrong secret": (lambda: bearer(("", READER[1], "wrong")), 401),

@@ -30,6 +30,7 @@ class OldAccounts:
 
     def service_account(self, name, parent, *statements, **changes):
         claims = {"sa-policy": "embedded-policy" if statements else "inherited-policy"}
+        claims["accessKey"] = name
         if statements:
             text = json.dumps(policy_of(statements))
             claims["sessionPolicy"] = base64.b64encode(text.encode()).decode()

@@ -168,6 +168,13 @@ def test_a_service_accounts_policy_can_have_every_character_of_base64(accounts):
     assert accounts.roles()["less"] == "reader@photos"
 
 
+def test_a_service_accounts_token_can_have_every_character_of_base64(accounts):
+    name = "???~~~"  # gives the token a _ and a -
+    accounts.user("app", "readwrite")
+    accounts.service_account(name, "app", allow(READ, PHOTOS))
+    assert accounts.roles()[name] == "reader@photos"
+
+
 def test_an_account_is_left_out_with_the_reason_if_its_permissions_are_not_certain(accounts):
     accounts.user("app", "readwrite")
     accounts.user("former", "readwrite", status="off")

@@ -259,6 +259,12 @@ def test_mixed_credentials_and_altered_tokens_are_rejected(server: Server, wrong
         assert refused(s3.list_buckets) == "InvalidToken"
 
 
+def test_a_token_can_have_every_character_of_base64(server: Server) -> None:
+    keys = assume(server, TABLE[0] | {"Action": "s3:DeleteObject", "Resource": f"{BUCKET}/???~~~"})
+    assert {"-", "_"} <= set(keys["SessionToken"])
+    client(server, "s3", keys).delete_object(Bucket="photos", Key="abc~~~")
+
+
 def test_a_token_from_aws_is_rejected_without_a_warning_of_python(server: Server) -> None:
     s3 = client(server, "s3", assume(server) | {"SessionToken": "IQoJb3/+Z2luX2Vj"})
     assert refused(s3.list_buckets) == "InvalidToken"
