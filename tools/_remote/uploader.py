@@ -217,12 +217,10 @@ class Uploader:
         """Return whether the target allows DeleteObjectTagging, and an empty probe survives it."""
         if bucket not in self._understands_untagging:
             key = PROBE_PREFIX + secrets.token_hex(8)
-            has_survived = False
             with tolerating(), self._empty_probe(bucket, key):
                 self.client.request("DELETE", bucket, key, {"tagging": ""})
-                has_survived = self.client.head(bucket, key) is not None
-            self._understands_untagging[bucket] = has_survived
-        return self._understands_untagging[bucket]
+                self._understands_untagging[bucket] = self.client.head(bucket, key) is not None
+        return self._understands_untagging.get(bucket, False)  # a refusal may pass
 
     def _is_tagging_safe(self, bucket: str) -> bool:
         """Return whether PutObjectTagging leaves an object's content alone.

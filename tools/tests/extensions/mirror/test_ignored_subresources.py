@@ -139,6 +139,18 @@ def test_a_probe_of_the_removal_of_tags_is_repeated_after_an_outage(site, provid
     assert shown(site.there, "k")[3] == [] and contents(site.there) == {"k": b"1"}
 
 
+def test_a_refused_probe_for_removing_tags_is_tried_again(site, provider):
+    provider.answer = failing_on_empty_tag_sets(provider.forward)
+    site.reject(
+        "AccessDenied", lambda request: request.method == "DELETE" and "tagging" in request.query
+    )
+    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
+    site.here.on_key("DELETE", "k", "tagging").ok()
+    site.heal()
+    site.wait(61)
+    assert shown(site.there, "k")[3] == [] and not site.problems()
+
+
 def test_a_target_that_deletes_the_probe_gets_no_second_probe(site, provider):
     provider.answer = failing_on_empty_tag_sets(ignoring(provider, "DELETE tagging"))
     site.here.put("k", b"1", x_amz_tagging="t=1").ok()
