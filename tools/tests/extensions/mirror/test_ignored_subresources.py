@@ -48,6 +48,14 @@ def failing_on_empty_tag_sets(otherwise):
     return answer
 
 
+def untag_while_refused(site, provider, refusal):
+    """Remove the tags of `k`, while the target fails on an empty TagSet and refuses the DELETE."""
+    provider.answer = failing_on_empty_tag_sets(provider.forward)
+    site.reject(refusal, lambda request: request.method == "DELETE" and "tagging" in request.query)
+    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
+    site.here.on_key("DELETE", "k", "tagging").ok()
+
+
 def limitations(site):
     return " ".join(site.status()["mirror"]["limitations"])
 
@@ -116,10 +124,7 @@ def test_a_target_that_fails_on_new_tags_keeps_the_old_tags_until_it_recovers(si
 def test_a_target_that_fails_on_an_empty_tag_set_for_a_while_loses_the_tags_later(
     site, provider, refusal
 ):
-    provider.answer = failing_on_empty_tag_sets(provider.forward)
-    site.reject(refusal, lambda request: request.method == "DELETE" and "tagging" in request.query)
-    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
-    site.here.on_key("DELETE", "k", "tagging").ok()
+    untag_while_refused(site, provider, refusal)
     assert contents(site.there) == {"k": b"1"} and "InternalError" in site.problems()
     provider.answer = provider.forward
     site.wait(61)
@@ -127,12 +132,7 @@ def test_a_target_that_fails_on_an_empty_tag_set_for_a_while_loses_the_tags_late
 
 
 def test_a_probe_of_the_removal_of_tags_is_repeated_after_an_outage(site, provider):
-    provider.answer = failing_on_empty_tag_sets(provider.forward)
-    site.reject(
-        "SlowDown", lambda request: request.method == "DELETE" and "tagging" in request.query
-    )
-    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
-    site.here.on_key("DELETE", "k", "tagging").ok()
+    untag_while_refused(site, provider, "SlowDown")
     assert shown(site.there, "k")[3] == ["1"]
     site.heal()
     site.wait(61)
@@ -140,12 +140,7 @@ def test_a_probe_of_the_removal_of_tags_is_repeated_after_an_outage(site, provid
 
 
 def test_a_refused_probe_for_removing_tags_is_tried_again(site, provider):
-    provider.answer = failing_on_empty_tag_sets(provider.forward)
-    site.reject(
-        "AccessDenied", lambda request: request.method == "DELETE" and "tagging" in request.query
-    )
-    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
-    site.here.on_key("DELETE", "k", "tagging").ok()
+    untag_while_refused(site, provider, "AccessDenied")
     site.heal()
     site.wait(61)
     assert shown(site.there, "k")[3] == [] and not site.problems()
