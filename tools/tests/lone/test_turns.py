@@ -1,7 +1,10 @@
 """Every client of the lone file gets its turn. These tests check an order, and measure no time."""
 
 import contextlib
+import random
+import socket
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from support.client import signed_get
 from support.servers import ACL, lone_server, wait_until
@@ -116,3 +119,36 @@ def test_a_request_that_does_not_end_loses_its_turn_once(data, closing):
             assert server.lines.count("tick") - before < 30  # not one wait for each request
             (data.parent / key).unlink()
             assert held.answer().status == 404
+
+
+def test_each_client_of_a_crowd_gets_its_own_responses(data, closing):
+    # No turn is taken away, so a connection that keeps one stops the test.
+    with lone_server(ACL, "--bucket=photos", data=data, change="zs3.TURN_SECONDS = 3600") as server:
+        s3 = closing(server.client("photos"))
+        keys = [*map(str, range(12))]
+        for key in keys:
+            s3.put(key, key.encode())
+
+        def visit(key):
+            chance = random.Random(key)
+            for _ in range(8):
+                with s3.connect() as connection:
+                    for _ in range(chance.randrange(12)):
+                        pipelined = chance.choice((1, 1, 1, 3))
+                        connection.send(signed_get(s3, key) * pipelined)
+                        for _ in range(pipelined):
+                            assert connection.answer().body == key.encode()
+                        time.sleep(chance.choice((0, 0, 0.005)))
+
+        with s3.connect(), ThreadPoolExecutor(len(keys)) as pool:  # one client never speaks
+            list(pool.map(visit, keys))
+
+
+def test_a_request_after_urgent_data_is_served(data, closing):
+    # Linux counts no unread bytes behind an urgent one, which telnet sends for Ctrl-C.
+    with lone_server(ACL, "--bucket=photos", data=data) as server:
+        s3 = closing(server.client("photos"))
+        with s3.connect() as connection:
+            connection.socket.send(b"!", socket.MSG_OOB)
+            connection.send(signed_get(s3, "missing"))
+            assert connection.answer().status == 404
