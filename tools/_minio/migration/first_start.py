@@ -15,7 +15,7 @@ from ...server.formatting import format_bytes, plural, printable
 from ..server.options import EarlyOptions
 from ..server.variables import say, warn
 from ..volume.errors import Loss
-from ..volume.volume import IMPORTED, Volume
+from ..volume.volume import IMPORTED, UNFINISHED, Volume
 from .accounts import AccountImport
 from .inventory import (
     DISK_BLOCK_BYTES,
@@ -31,7 +31,6 @@ from .server_transfer import ServerTransfer
 from .stored_variables import configured_variables, use_as_defaults, write_variables
 from .transfer import SKIPPED, flush_names
 
-UNFINISHED = ".zs3-import"
 LEFT_OUT = ".minio.left-out"
 WITHOUT_LOCKS = ".minio.without-locks"  # its copies are of no use to an attempt that keeps locks
 

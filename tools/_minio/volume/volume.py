@@ -35,6 +35,7 @@ from .names import check_file, check_version
 
 SYSTEMS = (".rustfs.sys", ".minio.sys")  # a volume of MinIO has both after RustFS has used it
 IMPORTED = ".zs3"  # the data directory that `zs3 server` creates in a volume
+UNFINISHED = ".zs3-import"  # its name until the import is complete
 BUCKET_NAME = re.compile(r"[A-Za-z0-9][\w.:-]+")  # MinIO's rule, which excludes lost+found
 
 Version = Sequence[Stored]  # as each drive has it
