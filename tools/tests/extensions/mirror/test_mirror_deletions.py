@@ -70,7 +70,9 @@ def test_a_chain_of_renames_waits_for_a_full_target_also_after_a_restart(
     pair.start_first(url=provider.url, **QUICK)
     wait_for_rejections(provider, "new")
     assert pair.there.keys() == ["old", "other"]
-    assert "2 deletions wait" in pair.report()["problems"][0]
+    assert (
+        "Deletions that wait, so that the target stays complete: 2." in pair.report()["problems"][0]
+    )
     rejected.clear()
     wait_until(lambda: pair.there.keys() == ["new", "other"])
 
