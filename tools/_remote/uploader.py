@@ -7,7 +7,7 @@ import functools
 import re
 import secrets
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 from urllib.parse import parse_qsl
 
@@ -44,6 +44,8 @@ NO_TAGGING = (
     "the target takes a change of tags for an upload, so it gets no such changes, and its copies"
     " may lack their tags"
 )
+
+type Probe = Callable[[str], bool]  # returns whether the target mistakes a request in this bucket
 
 
 def tags_of(info: ObjectInfo) -> dict[str, str]:
@@ -120,10 +122,10 @@ class Uploader:
         self._part_limits = PartLimits()  # as far as the target has shown them
         # By bucket and whether an upload has parts, once it is known
         self._takes_tag_header: dict[tuple[str, bool], bool] = {}
-        # By bucket, once the target has shown what it makes of PutObjectTagging
-        self._understands_tagging: set[str] = set()
-        self._mistakes_tagging: set[str] = set()
-        self._understands_untagging: dict[str, bool] = {}  # the same for DeleteObjectTagging
+        # A bucket and a probe, once the target has shown what it makes of the probe's request.
+        # The mirror forgets only the first set, because a mistaken request can leave a version.
+        self._understood: set[tuple[str, Probe]] = set()
+        self._mistaken: set[tuple[str, Probe]] = set()
         self._unfinished: dict[tuple[str, str], Unfinished] = {}  # by bucket and key
 
     def note_limitation(self, subject: str, text: str) -> None:
@@ -215,24 +217,31 @@ class Uploader:
 
     def _is_untagging_safe(self, bucket: str) -> bool:
         """Return whether the target allows DeleteObjectTagging, and an empty probe survives it."""
-        if bucket not in self._understands_untagging:
-            key = PROBE_PREFIX + secrets.token_hex(8)
-            with tolerating(), self._empty_probe(bucket, key):
-                self.client.request("DELETE", bucket, key, {"tagging": ""})
-                self._understands_untagging[bucket] = self.client.head(bucket, key) is not None
-        return self._understands_untagging.get(bucket, False)  # a refusal may pass
+        with tolerating():  # a refusal may pass, so it is not remembered
+            return self._understands(bucket, self._takes_untagging_for_deletion)
+        return False
 
     def _is_tagging_safe(self, bucket: str) -> bool:
         """Return whether PutObjectTagging leaves an object's content alone.
 
         Supabase Storage before 1.98.6 can read tags, but stores this request as the object."""
-        if bucket in self._understands_tagging:
+        return self._understands(bucket, self._takes_tags_for_upload)
+
+    def _understands(self, bucket: str, probe: Probe) -> bool:
+        """Run a probe unless its result is known, and return whether it has found no mistake."""
+        if (bucket, probe) in self._understood:
             return True
-        if bucket in self._mistakes_tagging or self._takes_tags_for_upload(bucket):
-            self._mistakes_tagging.add(bucket)
+        if (bucket, probe) in self._mistaken or probe(bucket):
+            self._mistaken.add((bucket, probe))
             return False
-        self._understands_tagging.add(bucket)
+        self._understood.add((bucket, probe))
         return True
+
+    def _takes_untagging_for_deletion(self, bucket: str) -> bool:
+        key = PROBE_PREFIX + secrets.token_hex(8)
+        with self._empty_probe(bucket, key):
+            self.client.request("DELETE", bucket, key, {"tagging": ""})
+            return self.client.head(bucket, key) is None
 
     def _takes_tags_for_upload(self, bucket: str) -> bool:
         """Tag a key that doesn't exist, which leaves nothing behind even in a locked bucket."""

@@ -195,7 +195,7 @@ class Target(Uploader):
     def forget_buckets(self) -> None:
         """Look at each bucket again, because another server may have taken the target's place."""
         self._prepared.clear()
-        self._understands_tagging.clear()
+        self._understood.clear()
 
     def prepare(self, bucket: str, wants_versions: bool, is_archive: bool = False) -> bool:
         """Create a bucket if it is missing. Return whether it keeps versions, if that is wanted."""

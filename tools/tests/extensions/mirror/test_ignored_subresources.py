@@ -154,6 +154,20 @@ def test_a_target_that_deletes_the_probe_gets_no_second_probe(site, provider):
     assert sum("DELETE" in each and "?tagging" in each for each in provider.writes()) == 1
 
 
+def test_the_removal_of_tags_is_tried_again_after_an_outage(site, provider):
+    provider.answer = failing_on_empty_tag_sets(ignoring(provider))
+    for key in "first", "second":
+        site.here.put(key, b"1", x_amz_tagging="t=1").ok()
+    site.here.on_key("DELETE", "first", "tagging").ok()
+    assert shown(site.there, "first")[3] == []
+    provider.answer = lambda _: error(503, "ServiceUnavailable")
+    site.here.on_key("DELETE", "second", "tagging").ok()
+    provider.answer = failing_on_empty_tag_sets(ignoring(provider, "DELETE tagging"))
+    site.wait(61)
+    assert contents(site.there) == {"first": b"1", "second": b"1"}
+    assert not any(each.startswith("DELETE /photos/second") for each in provider.writes())
+
+
 def test_a_target_is_tried_again_after_an_outage(site, provider):
     site.put(k=b"1")
     tag(site.here, "k", "1").ok()
