@@ -7,7 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from support.client import signed_get
-from support.servers import ACL, lone_server, wait_until
+from support.servers import ACL, lone_server, reachable, wait_until
 
 # A read logs its key. While a file with the key's name exists, it sleeps or computes.
 HOLDING = """
@@ -50,6 +50,65 @@ def test_requests_are_served_in_the_order_of_their_arrival(data, closing):
         assert {connection.answer().status for connection in connections} == {404}
         wait_until(lambda: len(turns(server)) == len(keys))
         assert turns(server) == keys
+
+
+def test_a_connection_that_was_idle_waits_for_its_turn(data, closing):
+    change = HOLDING + "zs3.TURN_SECONDS = 3600"
+    with (
+        lone_server(ACL, "--bucket=photos", data=data, change=change) as server,
+        contextlib.ExitStack() as stack,
+    ):
+        s3 = closing(server.client("photos"))
+        idle = stack.enter_context(s3.connect())
+        for _ in range(2):
+            idle.send(signed_get(s3, "earlier"))
+            assert idle.answer().status == 404
+            time.sleep(0.1)  # so that the server has to wait for the next request
+        (data.parent / "stuck").touch()
+        ask(stack, s3, "stuck")
+        server.wait_for_line("turn stuck")
+        idle.send(signed_get(s3, "later"))
+        time.sleep(0.2)
+        served = turns(server)
+        (data.parent / "stuck").unlink()
+        assert "later" not in served and idle.answer().status == 404
+
+
+def test_a_pipelining_client_gets_one_request_for_each_turn(data, closing):
+    change = HOLDING + "zs3.TURN_SECONDS = 3600"
+    with (
+        lone_server(ACL, "--bucket=photos", data=data, change=change) as server,
+        contextlib.ExitStack() as stack,
+    ):
+        s3 = closing(server.client("photos"))
+        (data.parent / "stuck").touch()
+        pipelining = stack.enter_context(s3.connect())
+        pipelining.send(signed_get(s3, "stuck") + signed_get(s3, "pipelined"))
+        server.wait_for_line("turn stuck")
+        ask(stack, s3, "other")
+        time.sleep(0.2)  # for it to join the queue
+        (data.parent / "stuck").unlink()
+        wait_until(lambda: len(turns(server)) == 3)
+        assert turns(server) == ["stuck", "other", "pipelined"]
+
+
+def test_a_stop_serves_the_requests_that_wait_for_a_turn(data, closing):
+    change = HOLDING + "zs3.TURN_SECONDS = 3600"
+    with (
+        lone_server(ACL, "--bucket=photos", data=data, change=change) as server,
+        contextlib.ExitStack() as stack,
+    ):
+        s3 = closing(server.client("photos"))
+        (data.parent / "stuck").touch()
+        held = ask(stack, s3, "stuck")
+        server.wait_for_line("turn stuck")
+        waiting = stack.enter_context(s3.connect())
+        waiting.send(signed_get(s3, "first") + signed_get(s3, "second"))
+        server.process.terminate()
+        wait_until(lambda: not reachable("127.0.0.1", server.port))
+        (data.parent / "stuck").unlink()
+        assert [each.answer().status for each in (held, waiting, waiting)] == [404] * 3
+        assert server.process.wait(20) == 0
 
 
 def test_many_stuck_reads_cost_the_others_one_wait(data, closing):
