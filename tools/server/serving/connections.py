@@ -277,8 +277,6 @@ class Server(HttpServer):
         HELD_LOG.flush()  # a client that sees the connection end finds its requests in the log
         with contextlib.suppress(KeyError):  # hand_over has already unregistered it
             self._idle.unregister(connection.socket)
-        with contextlib.suppress(AttributeError):  # it has made no copy
-            del connection.helper  # now, because a leader can refer to the connection for long
         super().close(connection)
 
     def follow(self) -> None:

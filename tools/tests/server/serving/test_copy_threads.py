@@ -26,7 +26,7 @@ def start(thread, real=threading.Thread.start):
     real(thread)
 threading.Thread.start = start
 """
-# A thread of the full server can refer to a closed connection for any length of time.
+# Another thread can refer to a closed connection for any length of time.
 REMEMBERING = """
 def close(server, connection, real=zs3.HttpServer.close, closed=[]):
     closed.append(connection)
@@ -39,7 +39,7 @@ zs3.HttpServer.close = close
 def server(request, tmp_path):
     options, data = (ACL, "--bucket=photos", "--workers=1"), tmp_path / "data"
     if request.param == "lone":
-        running = lone_server(*options, data=data, change=LOGGING)
+        running = lone_server(*options, data=data, change=LOGGING + REMEMBERING)
     else:
         running = Server(*options, data=data, prelude=CHANGED.format(LOGGING + REMEMBERING))
     with running as started:
