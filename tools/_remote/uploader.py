@@ -217,8 +217,10 @@ class Uploader:
 
     def _is_untagging_safe(self, bucket: str) -> bool:
         """Return whether the target allows DeleteObjectTagging, and an empty probe survives it."""
-        with tolerating():  # a refusal may pass, so it is not remembered
+        with tolerating():
             return self._understands(bucket, self._takes_untagging_for_deletion)
+        if "probes" in self.limitations:  # a refusal may pass, but each probe would be left behind
+            self._mistaken.add((bucket, self._takes_untagging_for_deletion))
         return False
 
     def _is_tagging_safe(self, bucket: str) -> bool:

@@ -154,6 +154,17 @@ def test_a_target_that_deletes_the_probe_gets_no_second_probe(site, provider):
     assert sum("DELETE" in each and "?tagging" in each for each in provider.writes()) == 1
 
 
+def test_a_target_that_allows_no_deletion_gets_only_one_probe(site, provider):
+    provider.answer = failing_on_empty_tag_sets(provider.forward)
+    site.reject("AccessDenied", lambda request: request.method == "DELETE")
+    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
+    site.here.on_key("DELETE", "k", "tagging").ok()
+    for _ in range(3):
+        site.wait(61)
+    assert sum("probe" in key for key in contents(site.there)) == 1
+    assert "could not send" in site.problems()
+
+
 def test_the_removal_of_tags_is_tried_again_after_an_outage(site, provider):
     provider.answer = failing_on_empty_tag_sets(ignoring(provider))
     for key in "first", "second":
