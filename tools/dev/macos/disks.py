@@ -5,6 +5,7 @@ import errno
 import functools
 import io
 import os
+import shutil
 import unicodedata
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -100,8 +101,9 @@ def simulate(disk: Disk) -> None:
 
     def set_dates(path: Any, times: Any = None, **more: Any) -> None:
         unit = disk.date_seconds * 10**9 or 1
-        dates = {name: tuple(date // unit * unit for date in more[name]) for name in more}
-        utime(path, times, **dates)
+        if "ns" in more:
+            more["ns"] = tuple(date // unit * unit for date in more["ns"])
+        utime(path, times, **more)
 
     os.rename, os.replace, os.utime = move, move, set_dates
     for name in (*ONE_PATH, *TWO_PATHS):
@@ -111,3 +113,4 @@ def simulate(disk: Disk) -> None:
     if not disk.has_attributes:
         for name in NO_ATTRIBUTES:
             vars(os).pop(name, None)
+        vars(shutil)["_copyxattr"] = lambda *_, **__: None  # shutil was imported earlier
