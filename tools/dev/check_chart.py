@@ -90,6 +90,7 @@ def check_standalone(space: Namespace) -> None:
     space.create("Secret", "kept", stringData=key)
     with application.uploading("uninstall, and install again", has_downtime=True):
         space.helm("uninstall", "s3", "--cascade=foreground", "--wait", TIMEOUT)
+        space.kubectl("wait", "--for=delete", "statefulset/s3-zs3", TIMEOUT)  # Helm may not wait
         expect_refusal(space, values | {"replicas": 3}, "a standalone server's data")
         space.apply(CHART, values | {"keys": {"app": KEYS["app"] | {"existingSecret": "kept"}}})
         wait_for_rollout(space)
