@@ -145,7 +145,7 @@ def test_a_restart_enforces_the_quota_without_any_option(quota, tmp_path):
 def test_all_workers_apply_a_new_quota_at_once_to_what_is_already_stored(quota, tmp_path):
     options = ACL, "--extension=usage", "--bucket=photos", "--workers=3"
     with Server(*options, data=tmp_path / "data") as server:
-        assert "It is empty." in quota(server, "photos")[1]
+        wait_until(lambda: "It is empty." in quota(server, "photos")[1])  # the first count
         with contextlib.closing(server.client("photos")) as s3:
             s3.put("cat", bytes(1000)).ok()
             for size, has_room in ("1K", False), ("2K", True), ("1K", False):
