@@ -6,6 +6,8 @@ import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from support.client import signed_get
 from support.servers import ACL, lone_server, reachable, wait_until
 
@@ -22,6 +24,21 @@ zs3.FileStore.open_object = open_object
 """
 
 
+@pytest.fixture
+def server(data):
+    """A server that takes no turn away."""
+    change = HOLDING + "zs3.TURN_SECONDS = 3600"
+    with lone_server(ACL, "--bucket=photos", data=data, change=change) as started:
+        yield started
+
+
+@pytest.fixture
+def stack(server):
+    """Closes connections before the server stops."""
+    with contextlib.ExitStack() as opened:
+        yield opened
+
+
 def ask(stack, s3, key):
     connection = stack.enter_context(s3.connect())
     connection.send(signed_get(s3, key))
@@ -32,83 +49,63 @@ def turns(server):
     return [line.split()[1] for line in server.lines if line.startswith("turn ")]
 
 
-def test_requests_are_served_in_the_order_of_their_arrival(data, closing):
-    change = HOLDING + "zs3.TURN_SECONDS = 3600"
-    with (
-        lone_server(ACL, "--bucket=photos", data=data, change=change) as server,
-        contextlib.ExitStack() as stack,
-    ):
-        s3 = closing(server.client("photos"))
-        (data.parent / "stuck").touch()
-        keys = ["stuck", *map(str, range(5))]
-        connections = []
-        for key in keys:
-            connections.append(ask(stack, s3, key))
-            time.sleep(0.1)
-        assert turns(server) == ["stuck"]
-        (data.parent / "stuck").unlink()
-        assert {connection.answer().status for connection in connections} == {404}
-        wait_until(lambda: len(turns(server)) == len(keys))
-        assert turns(server) == keys
+def test_requests_are_served_in_the_order_of_their_arrival(data, closing, server, stack):
+    s3 = closing(server.client("photos"))
+    (data.parent / "stuck").touch()
+    keys = ["stuck", *map(str, range(5))]
+    connections = []
+    for key in keys:
+        connections.append(ask(stack, s3, key))
+        time.sleep(0.1)
+    assert turns(server) == ["stuck"]
+    (data.parent / "stuck").unlink()
+    assert {connection.answer().status for connection in connections} == {404}
+    wait_until(lambda: len(turns(server)) == len(keys))
+    assert turns(server) == keys
 
 
-def test_a_connection_that_was_idle_waits_for_its_turn(data, closing):
-    change = HOLDING + "zs3.TURN_SECONDS = 3600"
-    with (
-        lone_server(ACL, "--bucket=photos", data=data, change=change) as server,
-        contextlib.ExitStack() as stack,
-    ):
-        s3 = closing(server.client("photos"))
-        idle = stack.enter_context(s3.connect())
-        for _ in range(2):
-            idle.send(signed_get(s3, "earlier"))
-            assert idle.answer().status == 404
-            time.sleep(0.1)  # so that the server has to wait for the next request
-        (data.parent / "stuck").touch()
-        ask(stack, s3, "stuck")
-        server.wait_for_line("turn stuck")
-        idle.send(signed_get(s3, "later"))
-        time.sleep(0.2)
-        served = turns(server)
-        (data.parent / "stuck").unlink()
-        assert "later" not in served and idle.answer().status == 404
+def test_a_connection_that_was_idle_waits_for_its_turn(data, closing, server, stack):
+    s3 = closing(server.client("photos"))
+    idle = stack.enter_context(s3.connect())
+    for _ in range(2):
+        idle.send(signed_get(s3, "earlier"))
+        assert idle.answer().status == 404
+        time.sleep(0.1)  # so that the server has to wait for the next request
+    (data.parent / "stuck").touch()
+    ask(stack, s3, "stuck")
+    server.wait_for_line("turn stuck")
+    idle.send(signed_get(s3, "later"))
+    time.sleep(0.2)
+    served = turns(server)
+    (data.parent / "stuck").unlink()
+    assert "later" not in served and idle.answer().status == 404
 
 
-def test_a_pipelining_client_gets_one_request_for_each_turn(data, closing):
-    change = HOLDING + "zs3.TURN_SECONDS = 3600"
-    with (
-        lone_server(ACL, "--bucket=photos", data=data, change=change) as server,
-        contextlib.ExitStack() as stack,
-    ):
-        s3 = closing(server.client("photos"))
-        (data.parent / "stuck").touch()
-        pipelining = stack.enter_context(s3.connect())
-        pipelining.send(signed_get(s3, "stuck") + signed_get(s3, "pipelined"))
-        server.wait_for_line("turn stuck")
-        ask(stack, s3, "other")
-        time.sleep(0.2)  # for it to join the queue
-        (data.parent / "stuck").unlink()
-        wait_until(lambda: len(turns(server)) == 3)
-        assert turns(server) == ["stuck", "other", "pipelined"]
+def test_a_pipelining_client_gets_one_request_for_each_turn(data, closing, server, stack):
+    s3 = closing(server.client("photos"))
+    (data.parent / "stuck").touch()
+    pipelining = stack.enter_context(s3.connect())
+    pipelining.send(signed_get(s3, "stuck") + signed_get(s3, "pipelined"))
+    server.wait_for_line("turn stuck")
+    ask(stack, s3, "other")
+    time.sleep(0.2)  # for it to join the queue
+    (data.parent / "stuck").unlink()
+    wait_until(lambda: len(turns(server)) == 3)
+    assert turns(server) == ["stuck", "other", "pipelined"]
 
 
-def test_a_stop_serves_the_requests_that_wait_for_a_turn(data, closing):
-    change = HOLDING + "zs3.TURN_SECONDS = 3600"
-    with (
-        lone_server(ACL, "--bucket=photos", data=data, change=change) as server,
-        contextlib.ExitStack() as stack,
-    ):
-        s3 = closing(server.client("photos"))
-        (data.parent / "stuck").touch()
-        held = ask(stack, s3, "stuck")
-        server.wait_for_line("turn stuck")
-        waiting = stack.enter_context(s3.connect())
-        waiting.send(signed_get(s3, "first") + signed_get(s3, "second"))
-        server.process.terminate()
-        wait_until(lambda: not reachable("127.0.0.1", server.port))
-        (data.parent / "stuck").unlink()
-        assert [each.answer().status for each in (held, waiting, waiting)] == [404] * 3
-        assert server.process.wait(20) == 0
+def test_a_stop_serves_the_requests_that_wait_for_a_turn(data, closing, server, stack):
+    s3 = closing(server.client("photos"))
+    (data.parent / "stuck").touch()
+    held = ask(stack, s3, "stuck")
+    server.wait_for_line("turn stuck")
+    waiting = stack.enter_context(s3.connect())
+    waiting.send(signed_get(s3, "first") + signed_get(s3, "second"))
+    server.process.terminate()
+    wait_until(lambda: not reachable("127.0.0.1", server.port))
+    (data.parent / "stuck").unlink()
+    assert [each.answer().status for each in (held, waiting, waiting)] == [404] * 3
+    assert server.process.wait(20) == 0
 
 
 def test_many_stuck_reads_cost_the_others_one_wait(data, closing):
