@@ -100,6 +100,10 @@ def hashed_parts(content: Content, sizes: list[int]) -> Iterator[tuple[int, int,
         start += size
 
 
+def new_probe_key() -> str:
+    return PROBE_PREFIX + secrets.token_hex(8)
+
+
 class Unfinished(NamedTuple):
     """A multipart upload on the target."""
 
@@ -126,6 +130,7 @@ class Uploader:
         # The mirror forgets only the first set, because a mistaken request can leave a version.
         self._understood: set[tuple[str, Probe]] = set()
         self._mistaken: set[tuple[str, Probe]] = set()
+        self._left_probes: dict[str, tuple[str, str]] = {}  # by bucket: the key and the version
         self._unfinished: dict[tuple[str, str], Unfinished] = {}  # by bucket and key
 
     def note_limitation(self, subject: str, text: str) -> None:
@@ -219,8 +224,6 @@ class Uploader:
         """Return whether the target allows DeleteObjectTagging, and an empty probe survives it."""
         with tolerating():
             return self._understands(bucket, self._takes_untagging_for_deletion)
-        if "probes" in self.limitations:  # a refusal may pass, but each probe would be left behind
-            self._mistaken.add((bucket, self._takes_untagging_for_deletion))
         return False
 
     def _is_tagging_safe(self, bucket: str) -> bool:
@@ -240,16 +243,14 @@ class Uploader:
         return True
 
     def _takes_untagging_for_deletion(self, bucket: str) -> bool:
-        key = PROBE_PREFIX + secrets.token_hex(8)
-        with self._empty_probe(bucket, key):
+        with self._empty_probe(bucket) as key:
             self.client.request("DELETE", bucket, key, {"tagging": ""})
             return self.client.head(bucket, key) is None
 
     def _takes_tags_for_upload(self, bucket: str) -> bool:
         """Tag a key that doesn't exist, which leaves nothing behind even in a locked bucket."""
-        key = PROBE_PREFIX + secrets.token_hex(8)
         try:
-            return self._stores_tags_as_object(bucket, key, attempts=1)
+            return self._stores_tags_as_object(bucket, new_probe_key(), attempts=1)
         except FAILURES as error:
             if isinstance(error, RemoteError) and error.code == "NoSuchKey":
                 return False
@@ -257,17 +258,21 @@ class Uploader:
                 message = f"{error.message} (zs3 first tries tags on a key {PROBE_PREFIX}*)"
                 raise RemoteError(error.status, error.code, message.strip()) from None
         # That error shows nothing, so tag an empty object. SeaweedFS responds with 500.
-        with self._empty_probe(bucket, key):
+        with self._empty_probe(bucket) as key:
             return self._stores_tags_as_object(bucket, key)
 
     @contextlib.contextmanager
-    def _empty_probe(self, bucket: str, key: str) -> Iterator[None]:
-        """Create an empty object, and delete it afterwards."""
-        version = self.client.request("PUT", bucket, key).headers.get(VERSION_ID, "")
+    def _empty_probe(self, bucket: str) -> Iterator[str]:
+        """Yield the key of an empty object. Delete it afterwards, or else keep it for next time."""
+        key, version = self._left_probes.pop(bucket, ("", ""))  # no two threads may share it
+        if not (key and self.client.head(bucket, key)):
+            key = new_probe_key()
+            version = self.client.request("PUT", bucket, key).headers.get(VERSION_ID, "")
         try:
-            yield
+            yield key
         finally:
-            self._delete_probe(bucket, key, version)
+            if not self._delete_probe(bucket, key, version):
+                self._left_probes[bucket] = key, version
 
     def _stores_tags_as_object(self, bucket: str, key: str, attempts: int = 0) -> bool:
         """Tag a probe. If that gives it content, delete the content, and return True."""
@@ -304,15 +309,16 @@ class Uploader:
         with tolerating("NoSuchKey"):  # unlike S3, some servers report a missing key
             self.client.request("DELETE", bucket, key)
 
-    def _delete_probe(self, bucket: str, key: str, version: str) -> None:
-        """Delete a probe or else hide it with a delete marker, as far as the target allows."""
+    def _delete_probe(self, bucket: str, key: str, version: str) -> bool:
+        """Delete a probe or else hide it with a delete marker. Return False if neither works."""
         for query in (version_query(version), {}):
             with tolerating():
                 with tolerating("NoSuchKey"):  # it has gone already
                     self.client.request("DELETE", bucket, key, query)
-                return
+                return True
         text = f"the target does not allow deleting the test object {f'{bucket}/{key}'!r}"
         self.note_limitation("probes", f"{text}; `zs3 restore` ignores it")
+        return False
 
     def upload(self, bucket: str, info: ObjectInfo, content: Content) -> str:
         """Upload an object with its metadata and tags, unless it is corrupted. Return its ETag."""

@@ -48,6 +48,18 @@ def failing_on_empty_tag_sets(otherwise):
     return answer
 
 
+def failing_on_missing_keys(site, otherwise, refusal):
+    """Return an `answer` that responds to tags for a missing key with an unclear error."""
+
+    def answer(asked):
+        key = asked.target.partition("?")[0].removeprefix("/photos/")
+        if "?tagging" in asked.target and site.there.head(key).status == 404:
+            return refusal  # as SeaweedFS does
+        return otherwise(asked)
+
+    return answer
+
+
 def untag_while_refused(site, provider, refusal):
     """Remove the tags of `k`, while the target fails on an empty TagSet and refuses the DELETE."""
     provider.answer = failing_on_empty_tag_sets(provider.forward)
@@ -154,15 +166,34 @@ def test_a_target_that_deletes_the_probe_gets_no_second_probe(site, provider):
     assert sum("DELETE" in each and "?tagging" in each for each in provider.writes()) == 1
 
 
-def test_a_target_that_allows_no_deletion_gets_only_one_probe(site, provider):
-    provider.answer = failing_on_empty_tag_sets(provider.forward)
+def failing_on_all_tags(otherwise):
+    def answer(asked):
+        is_tagging = asked.method == "PUT" and "?tagging" in asked.target
+        return error(500, "InternalError") if is_tagging else otherwise(asked)
+
+    return answer
+
+
+@pytest.mark.parametrize("deleted_by_hand", [False, True])
+@pytest.mark.parametrize("failing", [failing_on_empty_tag_sets, failing_on_all_tags])
+def test_a_target_that_allows_no_deletion_gets_only_one_probe(
+    site, provider, failing, deleted_by_hand
+):
+    provider.answer = failing(provider.forward)
     site.reject("AccessDenied", lambda request: request.method == "DELETE")
     site.here.put("k", b"1", x_amz_tagging="t=1").ok()
     site.here.on_key("DELETE", "k", "tagging").ok()
     for _ in range(3):
         site.wait(61)
-    assert sum("probe" in key for key in contents(site.there)) == 1
+    [probe] = [key for key in contents(site.there) if "probe" in key]
     assert "could not send" in site.problems()
+    site.heal()
+    if deleted_by_hand:
+        site.there.delete(probe).ok()
+    answer = failing_on_missing_keys(site, provider.forward, error(500, "InternalError"))
+    provider.answer = failing_on_empty_tag_sets(answer)
+    site.wait(61)
+    assert shown(site.there, "k")[3] == [] and contents(site.there) == {"k": b"1"}
 
 
 def test_the_removal_of_tags_is_tried_again_after_an_outage(site, provider):
@@ -224,13 +255,7 @@ def test_a_target_that_accepts_tags_for_a_missing_key_gets_tags(site, provider):
 def test_after_an_unclear_error_for_a_missing_key_an_empty_object_decides(
     site, provider, refusal, ignored
 ):
-    def answer(asked):
-        key = asked.target.partition("?")[0].removeprefix("/photos/")
-        if "?tagging" in asked.target and site.there.head(key).status == 404:
-            return refusal  # as SeaweedFS does
-        return ignoring(provider, ignored)(asked)
-
-    provider.answer = answer
+    provider.answer = failing_on_missing_keys(site, ignoring(provider, ignored), refusal)
     site.enable_versioning()
     site.put(k=b"1")
     tag(site.here, "k", "1").ok()
