@@ -15,11 +15,15 @@ from zs3 import (
     parse_acl,
     parse_names,
     parse_path,
-    parse_secret,
     parse_value,
     read_numbered_lines,
     unquoted,
 )
+
+
+def parse_secret(text: str) -> str:
+    """Return a secret exactly as it was given, since others may already be using it like that."""
+    return text
 
 
 def parse_words(text: str) -> list[str]:

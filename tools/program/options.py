@@ -24,7 +24,6 @@ from zs3 import (
     option_text,
     parse_buckets,
     parse_duration,
-    parse_secret,
     parse_value,
     source_variable,
 )
@@ -36,6 +35,7 @@ from .option_values import (
     is_page_port,
     parse_hosts,
     parse_networks,
+    parse_secret,
     parse_words,
     read_value,
 )
