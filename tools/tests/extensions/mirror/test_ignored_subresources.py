@@ -196,6 +196,19 @@ def test_a_target_that_allows_no_deletion_gets_only_one_probe(
     assert shown(site.there, "k")[3] == [] and contents(site.there) == {"k": b"1"}
 
 
+def test_a_reused_probe_leaves_no_version_once_the_target_allows_deletions(site, provider):
+    provider.answer = failing_on_empty_tag_sets(provider.forward)
+    site.enable_versioning()
+    site.reject("AccessDenied", lambda request: request.method == "DELETE")
+    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
+    site.here.on_key("DELETE", "k", "tagging").ok()
+    assert len(site.there.keys()) == 2
+    site.heal()
+    site.wait(61)
+    listing = site.there.on_bucket("GET", "versions").ok()
+    assert [node.text for node in listing.xml.iter("Key")] == ["k"]
+
+
 def test_the_removal_of_tags_is_tried_again_after_an_outage(site, provider):
     provider.answer = failing_on_empty_tag_sets(ignoring(provider))
     for key in "first", "second":
