@@ -7,6 +7,7 @@ import functools
 import re
 import secrets
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 from urllib.parse import parse_qsl
@@ -35,6 +36,7 @@ from .remote_server import RemoteServer, content_md5, md5_of
 from .reserved_keys import PROBE_PREFIX, PROBE_TAGGING
 
 MAX_METADATA_BYTES = 2048  # S3 "Working with object metadata"
+LOCK_POLL_SECONDS = 0.5
 # A server that answers PutBucketVersioning with these has taken it for CreateBucket.
 BUCKET_EXISTS = ("BucketAlreadyExists", "BucketAlreadyOwnedByYou")
 NO_TAG_CHANGES = (
@@ -131,6 +133,8 @@ class Uploader:
         self._understood: set[tuple[str, Probe]] = set()
         self._mistaken: set[tuple[str, Probe]] = set()
         self._left_probes: dict[str, tuple[str, str]] = {}  # by bucket: the key and the version
+        # By bucket. It keeps all threads from creating or probing the same bucket at once.
+        self._bucket_locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
         self._unfinished: dict[tuple[str, str], Unfinished] = {}  # by bucket and key
 
     def note_limitation(self, subject: str, text: str) -> None:
@@ -142,6 +146,18 @@ class Uploader:
         LOG.warning("mirror: %s", text)
 
     # --- Buckets ---
+
+    @contextlib.contextmanager
+    def _locking(self, bucket: str) -> Iterator[None]:
+        """Hold a bucket's lock, but don't wait for a thread whose bucket never responds."""
+        lock = self._bucket_locks[bucket]
+        self.client.supervisor.admit(bucket)
+        while not lock.acquire(timeout=LOCK_POLL_SECONDS):
+            self.client.supervisor.admit(bucket)
+        try:
+            yield
+        finally:
+            lock.release()
 
     def create_bucket(self, bucket: str) -> bool:
         """Create a bucket unless it exists, and return whether it is new."""

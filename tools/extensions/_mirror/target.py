@@ -6,10 +6,8 @@ import contextlib
 import itertools
 import math
 import string
-import threading
 import time
 import unicodedata
-from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
 from typing import NamedTuple
@@ -29,7 +27,6 @@ from .window import MIN_WINDOW_BYTES, Window
 
 LARGE_BYTES = 8 * 2**20
 FIRST_WINDOW_BYTES = 8 * 2**20  # of the smaller objects, until an upload has shown the line's pace
-LOCK_POLL_SECONDS = 0.5
 BUCKET_CHECK_SECONDS = 60.0  # a bucket is checked again after this time: it may have been replaced
 OFFSET_ERROR_SECONDS = 2.0  # the target's clock is read from Date headers, which have whole seconds
 NULL_IDS = ("null", "00000000-0000-0000-0000-000000000000")  # the latter in older RustFS releases
@@ -146,8 +143,6 @@ class Target(Uploader):
         self._case_sensitive: set[str] = set()  # buckets that are known to be
         self._quirks: dict[tuple[str, str], str] = {}  # by bucket and probe: the problem, or ""
         self._prepared: dict[tuple[str, bool], tuple[float, bool]] = {}  # see prepare
-        # By bucket. It keeps all threads from creating or probing the same bucket at once.
-        self._bucket_locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
 
     # --- Sharing the line ---
 
@@ -179,18 +174,6 @@ class Target(Uploader):
         return self._has_broken() or self._small_window.is_crowded or self._large_window.is_crowded
 
     # --- Buckets ---
-
-    @contextlib.contextmanager
-    def _locking(self, bucket: str) -> Iterator[None]:
-        """Hold a bucket's lock, but don't wait for a thread whose bucket never responds."""
-        lock = self._bucket_locks[bucket]
-        self.client.supervisor.admit(bucket)
-        while not lock.acquire(timeout=LOCK_POLL_SECONDS):
-            self.client.supervisor.admit(bucket)
-        try:
-            yield
-        finally:
-            lock.release()
 
     def forget_buckets(self) -> None:
         """Look at each bucket again, because another server may have taken the target's place."""
