@@ -132,7 +132,7 @@ class Uploader:
         # The mirror forgets only the first set, because a mistaken request can leave a version.
         self._understood: set[tuple[str, Probe]] = set()
         self._mistaken: set[tuple[str, Probe]] = set()
-        self._left_probes: dict[str, tuple[str, str]] = {}  # by bucket: the key and the version
+        self._probe_keys: dict[str, str] = defaultdict(new_probe_key)  # by bucket
         # By bucket. It keeps all threads from creating or probing the same bucket at once.
         self._bucket_locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
         self._unfinished: dict[tuple[str, str], Unfinished] = {}  # by bucket and key
@@ -250,13 +250,14 @@ class Uploader:
 
     def _understands(self, bucket: str, probe: Probe) -> bool:
         """Run a probe unless its result is known, and return whether it has found no mistake."""
-        if (bucket, probe) in self._understood:
+        with self._locking(bucket):  # so that one thread probes for all
+            if (bucket, probe) in self._understood:
+                return True
+            if (bucket, probe) in self._mistaken or probe(bucket):
+                self._mistaken.add((bucket, probe))
+                return False
+            self._understood.add((bucket, probe))
             return True
-        if (bucket, probe) in self._mistaken or probe(bucket):
-            self._mistaken.add((bucket, probe))
-            return False
-        self._understood.add((bucket, probe))
-        return True
 
     def _takes_untagging_for_deletion(self, bucket: str) -> bool:
         with self._empty_probe(bucket) as key:
@@ -279,16 +280,19 @@ class Uploader:
 
     @contextlib.contextmanager
     def _empty_probe(self, bucket: str) -> Iterator[str]:
-        """Yield the key of an empty object. Delete it afterwards, or else keep it for next time."""
-        key, version = self._left_probes.pop(bucket, ("", ""))  # no two threads may share it
-        if not (key and self.client.head(bucket, key)):
-            key = new_probe_key()
-            version = self.client.request("PUT", bucket, key).headers.get(VERSION_ID, "")
+        """Yield the key of an empty object, and delete it afterwards.
+
+        A probe that fails is repeated at each retry, so it reuses what it could not delete."""
+        key = self._probe_keys[bucket]
+        probe = self.client.head(bucket, key) or self.client.request("PUT", bucket, key)
+        version = probe.headers.get(VERSION_ID, "")
         try:
             yield key
-        finally:
-            if not self._delete_probe(bucket, key, version):
-                self._left_probes[bucket] = key, version
+        except FAILURES:
+            with tolerating():  # but add no delete marker, or each retry would add a version
+                self.client.request("DELETE", bucket, key, version_query(version))
+            raise
+        self._delete_probe(bucket, key, version)
 
     def _stores_tags_as_object(self, bucket: str, key: str, attempts: int = 0) -> bool:
         """Tag a probe. If that gives it content, delete the content, and return True."""
@@ -325,16 +329,15 @@ class Uploader:
         with tolerating("NoSuchKey"):  # unlike S3, some servers report a missing key
             self.client.request("DELETE", bucket, key)
 
-    def _delete_probe(self, bucket: str, key: str, version: str) -> bool:
-        """Delete a probe or else hide it with a delete marker. Return False if neither works."""
+    def _delete_probe(self, bucket: str, key: str, version: str) -> None:
+        """Delete a probe or else hide it with a delete marker, as far as the target allows."""
         for query in (version_query(version), {}):
             with tolerating():
                 with tolerating("NoSuchKey"):  # it has gone already
                     self.client.request("DELETE", bucket, key, query)
-                return True
+                return
         text = f"the target does not allow deleting the test object {f'{bucket}/{key}'!r}"
         self.note_limitation("probes", f"{text}; `zs3 restore` ignores it")
-        return False
 
     def upload(self, bucket: str, info: ObjectInfo, content: Content) -> str:
         """Upload an object with its metadata and tags, unless it is corrupted. Return its ETag."""

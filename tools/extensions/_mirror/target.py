@@ -207,10 +207,6 @@ class Target(Uploader):
                 self.enable_versioning(bucket)
             self._new_archives.remove(bucket)
 
-    def _is_tagging_safe(self, bucket: str) -> bool:
-        with self._locking(bucket):  # so that one thread probes for all
-            return super()._is_tagging_safe(bucket)
-
     # --- Versioning ---
 
     def _ask_versioning(self, bucket: str) -> bool | None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import re
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -196,6 +197,24 @@ def test_a_target_that_allows_no_deletion_gets_only_one_probe(
     assert shown(site.there, "k")[3] == [] and contents(site.there) == {"k": b"1"}
 
 
+@pytest.mark.parametrize("head", [None, error(503, "SlowDown"), error(403, "AccessDenied")])
+def test_a_probe_that_keeps_failing_does_not_fill_a_locked_bucket(site, provider, head):
+    answer = provider.answer = failing_on_all_tags(provider.forward)
+    site.enable_versioning()
+    site.reject(
+        "AccessDenied", lambda request: "versionId" in request.query and request.method == "DELETE"
+    )
+    site.put(k=b"1")
+    tag(site.here, "k", "1").ok()
+    for refusal in (head, None) * 2:
+        provider.answer = lambda asked, refusal=refusal: (
+            refusal if refusal and asked.method == "HEAD" else answer(asked)
+        )
+        site.wait(61)
+    listing = site.there.on_bucket("GET", "versions").ok()
+    assert sum("probe" in node.text for node in listing.xml.iter("Key")) == 1
+
+
 def test_a_reused_probe_leaves_no_version_once_the_target_allows_deletions(site, provider):
     provider.answer = failing_on_empty_tag_sets(provider.forward)
     site.enable_versioning()
@@ -294,6 +313,15 @@ def test_an_extension_replaces_no_object_with_its_tags(site, provider):
     with contextlib.closing(S3Client(provider.url)) as client:
         client.put_tags(("photos", "k"), client.head("photos", "k"))
     assert contents(site.there) == {"k": b"1"}
+
+
+def test_an_extensions_threads_share_one_probe(site, provider):
+    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
+    provider.answer = failing_on_missing_keys(site, provider.forward, error(404, "NotFound"))
+    with contextlib.closing(S3Client(provider.url)) as client, ThreadPoolExecutor(8) as pool:
+        info = client.head("photos", "k")
+        list(pool.map(lambda _: client.put_tags(("photos", "k"), info), range(8)))
+    assert sum(bool(re.fullmatch(r"PUT \S*probe-\w+", each)) for each in provider.writes()) == 1
 
 
 def test_without_an_upload_id_no_part_replaces_the_copy(site, provider):
