@@ -228,6 +228,37 @@ def test_a_reused_probe_leaves_no_version_once_the_target_allows_deletions(site,
     assert [node.text for node in listing.xml.iter("Key")] == ["k"]
 
 
+@pytest.fixture
+def left_probe(site, provider):
+    """Return the key of a probe that has failed, and that the target does not allow deleting."""
+    provider.answer = failing_on_all_tags(provider.forward)
+    site.reject("AccessDenied", lambda request: request.method == "DELETE")
+    site.put(k=b"1")
+    tag(site.here, "k", "1").ok()
+    [probe] = [key for key in contents(site.there) if "probe" in key]
+    return probe
+
+
+@pytest.mark.usefixtures("left_probe")
+def test_a_refused_deletion_does_not_hide_why_the_probe_failed(site):
+    assert "InternalError" in site.problems() and "AccessDenied" not in site.problems()
+
+
+def test_tags_are_first_tried_on_a_missing_key_although_a_probe_is_left(site, provider, left_probe):
+    provider.answer = provider.forward
+    site.wait(61)
+    assert shown(site.there, "k")[3] == ["1"] and shown(site.there, left_probe)[3] == []
+
+
+def test_another_client_does_not_touch_the_mirrors_probe(site, provider, left_probe):
+    site.heal()
+    tag(site.there, "k", "2").ok()
+    provider.answer = failing_on_missing_keys(site, provider.forward, error(404, "NotFound"))
+    with contextlib.closing(S3Client(provider.url)) as client:
+        client.put_tags(("photos", "k"), client.head("photos", "k"))
+    assert left_probe in contents(site.there)
+
+
 def test_the_removal_of_tags_is_tried_again_after_an_outage(site, provider):
     provider.answer = failing_on_empty_tag_sets(ignoring(provider))
     for key in "first", "second":
