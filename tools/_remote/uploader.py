@@ -132,7 +132,7 @@ class Uploader:
         # The mirror forgets only the first set, because a mistaken request can leave a version.
         self._understood: set[tuple[str, Probe]] = set()
         self._mistaken: set[tuple[str, Probe]] = set()
-        self._probe_keys: dict[str, str] = defaultdict(new_probe_key)  # by bucket
+        self._left_probes: dict[str, str] = {}  # by bucket, the key of an undeleted empty probe
         # By bucket. It keeps all threads from creating or probing the same bucket at once.
         self._bucket_locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
         self._unfinished: dict[tuple[str, str], Unfinished] = {}  # by bucket and key
@@ -283,16 +283,20 @@ class Uploader:
         """Yield the key of an empty object, and delete it afterwards.
 
         A probe that fails is repeated at each retry, so it reuses what it could not delete."""
-        key = self._probe_keys[bucket]
-        probe = self.client.head(bucket, key) or self.client.request("PUT", bucket, key)
-        version = probe.headers.get(VERSION_ID, "")
+        key = self._left_probes.get(bucket, "")
+        if probe := key and self.client.head(bucket, key):
+            version = probe.headers.get(VERSION_ID, "")
+        else:
+            key = new_probe_key()
+            version = self.client.request("PUT", bucket, key).headers.get(VERSION_ID, "")
+            self._left_probes[bucket] = key
+        may_hide = False  # after a failure, or each retry would add a version and a delete marker
         try:
             yield key
-        except FAILURES:
-            with tolerating():  # but add no delete marker, or each retry would add a version
-                self.client.request("DELETE", bucket, key, version_query(version))
-            raise
-        self._delete_probe(bucket, key, version)
+            may_hide = True
+        finally:
+            if self._delete_probe(bucket, key, version, may_hide):
+                del self._left_probes[bucket]
 
     def _stores_tags_as_object(self, bucket: str, key: str, attempts: int = 0) -> bool:
         """Tag a probe. If that gives it content, delete the content, and return True."""
@@ -329,15 +333,16 @@ class Uploader:
         with tolerating("NoSuchKey"):  # unlike S3, some servers report a missing key
             self.client.request("DELETE", bucket, key)
 
-    def _delete_probe(self, bucket: str, key: str, version: str) -> None:
-        """Delete a probe or else hide it with a delete marker, as far as the target allows."""
-        for query in (version_query(version), {}):
+    def _delete_probe(self, bucket: str, key: str, version: str, may_hide: bool = True) -> bool:
+        """Delete a probe or else hide it with a delete marker. Return False if it stays."""
+        for query in [version_query(version), {}] if may_hide else [version_query(version)]:
             with tolerating():
                 with tolerating("NoSuchKey"):  # it has gone already
                     self.client.request("DELETE", bucket, key, query)
-                return
+                return True
         text = f"the target does not allow deleting the test object {f'{bucket}/{key}'!r}"
         self.note_limitation("probes", f"{text}; `zs3 restore` ignores it")
+        return False
 
     def upload(self, bucket: str, info: ObjectInfo, content: Content) -> str:
         """Upload an object with its metadata and tags, unless it is corrupted. Return its ETag."""

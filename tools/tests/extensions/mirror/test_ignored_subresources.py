@@ -54,7 +54,8 @@ def failing_on_missing_keys(site, otherwise, refusal):
 
     def answer(asked):
         key = asked.target.partition("?")[0].removeprefix("/photos/")
-        if "?tagging" in asked.target and site.there.head(key).status == 404:
+        is_tagging = asked.method == "PUT" and "?tagging" in asked.target
+        if is_tagging and site.there.head(key).status == 404:
             return refusal  # as SeaweedFS does
         return otherwise(asked)
 
@@ -248,6 +249,7 @@ def test_tags_are_first_tried_on_a_missing_key_although_a_probe_is_left(site, pr
     provider.answer = provider.forward
     site.wait(61)
     assert shown(site.there, "k")[3] == ["1"] and shown(site.there, left_probe)[3] == []
+    assert left_probe in limitations(site)
 
 
 def test_another_client_does_not_touch_the_mirrors_probe(site, provider, left_probe):
@@ -257,6 +259,35 @@ def test_another_client_does_not_touch_the_mirrors_probe(site, provider, left_pr
     with contextlib.closing(S3Client(provider.url)) as client:
         client.put_tags(("photos", "k"), client.head("photos", "k"))
     assert left_probe in contents(site.there)
+
+
+def test_a_probe_needs_no_permission_to_see_that_a_key_is_missing(site, provider):
+    def answer(asked):
+        answered = provider.forward(asked)
+        is_hidden = asked.method != "PUT" and "probe" in asked.target and answered.status == 404
+        return error(403, "AccessDenied") if is_hidden else answered
+
+    provider.answer = failing_on_empty_tag_sets(answer)
+    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
+    site.here.on_key("DELETE", "k", "tagging").ok()
+    assert shown(site.there, "k")[3] == []
+
+
+def test_a_cached_response_about_one_probe_does_not_decide_the_next(site, provider):
+    cache = {}
+
+    def answer(asked):
+        answered = ignoring(provider, "DELETE tagging")(asked)
+        is_cached = asked.method == "HEAD" and "probe" in asked.target
+        if is_cached and answered.status == 200:
+            cache[asked.target] = answered
+        return cache.get(asked.target, answered) if is_cached else answered
+
+    unclear = failing_on_missing_keys(site, answer, error(500, "InternalError"))
+    provider.answer = failing_on_empty_tag_sets(unclear)
+    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
+    site.here.on_key("DELETE", "k", "tagging").ok()
+    assert contents(site.there) == {"k": b"1"}
 
 
 def test_the_removal_of_tags_is_tried_again_after_an_outage(site, provider):
