@@ -132,12 +132,22 @@ def test_several_pages_of_awkward_keys_come_back(name, is_versioned, tmp_path):
 
 
 def count_requests(remote, prefix, data, takes_tags, **program):
-    """Return how many requests the target gets for 500 uploads, 200 overwrites, and so on."""
+    """Return how many requests the target gets for 500 uploads, 200 overwrites, and so on.
+
+    Failed uploads don't count: SeaweedFS responds to its first uploads with 500."""
+    failed_uploads = []
+
+    def answer(asked):
+        answered = proxy.forward(asked)
+        if asked.method == "PUT" and "?" not in asked.target and answered.status == 500:
+            failed_uploads.append(asked)
+        return answered
 
     def settle():
         wait_until(lambda: not [*data.glob(".mirror/notes/0*")], 600)
 
     with Portal(remote.port) as proxy:
+        proxy.answer = answer
         url = f"{remote._replace(port=proxy.server_port).url}/{prefix}?region={remote.region}"
         with serving(data, f"--mirror={url}", **program) as (source, s3):
             source.wait_for_line("resync finished", 120)
@@ -151,7 +161,7 @@ def count_requests(remote, prefix, data, takes_tags, **program):
             s3.delete_objects(map(str, range(300, 500))).ok()
             settle()
             assert "cannot replicate" not in source.log
-        return len(proxy.requests)
+        return len(proxy.requests) - len(failed_uploads)
 
 
 @pytest.mark.parametrize("name", SERVERS)
