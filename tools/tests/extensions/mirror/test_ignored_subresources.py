@@ -70,6 +70,12 @@ def untag_while_refused(site, provider, refusal):
     site.here.on_key("DELETE", "k", "tagging").ok()
 
 
+def keys_of_versions(site):
+    """Return the key of each version and delete marker on the target."""
+    listing = site.there.on_bucket("GET", "versions").ok()
+    return [node.text for node in listing.xml.iter("Key")]
+
+
 def limitations(site):
     return " ".join(site.status()["mirror"]["limitations"])
 
@@ -212,8 +218,7 @@ def test_a_probe_that_keeps_failing_does_not_fill_a_locked_bucket(site, provider
             refusal if refusal and asked.method == "HEAD" else answer(asked)
         )
         site.wait(61)
-    listing = site.there.on_bucket("GET", "versions").ok()
-    assert sum("probe" in node.text for node in listing.xml.iter("Key")) == 1
+    assert sum("probe" in key for key in keys_of_versions(site)) == 1
 
 
 def test_a_reused_probe_leaves_no_version_once_the_target_allows_deletions(site, provider):
@@ -225,8 +230,7 @@ def test_a_reused_probe_leaves_no_version_once_the_target_allows_deletions(site,
     assert len(site.there.keys()) == 2
     site.heal()
     site.wait(61)
-    listing = site.there.on_bucket("GET", "versions").ok()
-    assert [node.text for node in listing.xml.iter("Key")] == ["k"]
+    assert keys_of_versions(site) == ["k"]
 
 
 @pytest.fixture
@@ -328,8 +332,7 @@ def test_the_probe_leaves_nothing_on_a_target_that_has_tags(site):
     site.put(k=b"1")
     tag(site.here, "k", "1").ok()
     assert shown(site.there, "k") == shown(site.here, "k")
-    listing = site.there.on_bucket("GET", "versions").ok()
-    assert [node.text for node in listing.xml.iter("Key")] == ["k"]
+    assert keys_of_versions(site) == ["k"]
 
 
 def test_a_target_that_accepts_tags_for_a_missing_key_gets_tags(site, provider):
@@ -355,8 +358,7 @@ def test_after_an_unclear_error_for_a_missing_key_an_empty_object_decides(
     tag(site.here, "k", "1").ok()
     assert history(site.there, "k") == [b"1"] and site.status()["mirror"]["caught_up"]
     assert shown(site.there, "k")[3] == ([] if ignored else ["1"])
-    listing = site.there.on_bucket("GET", "versions").ok()
-    assert [node.text for node in listing.xml.iter("Key")] == ["k"]
+    assert keys_of_versions(site) == ["k"]
 
 
 def test_a_probe_that_cannot_be_deleted_is_neither_restored_nor_a_problem(site, provider):
