@@ -15,7 +15,7 @@ from small_client import CREDENTIAL
 GOOD_LINE = Line(delay_seconds=0.05, bits_per_second=100e6)  # a round trip takes 100 ms
 SLOW_LINE = Line(delay_seconds=0.05, bits_per_second=512e3)
 UP_SECONDS = 180
-DOWN_SECONDS = 70  # longer than the mirror waits for a response
+DOWN_SECONDS = 70  # about as long as the mirror and its target wait, so either may give up first
 CLIP_BYTES = 3_000_000
 CATCH_UP_SECONDS = 150
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from ..._remote import connections
-from ..._remote.remote_errors import RetryNowError, is_timeout
+from ..._remote.remote_errors import RemoteError, RetryNowError, is_timeout
 
 MIN_WINDOW_BYTES = 128 * 2**10  # a smaller upload doesn't wait, because it wastes little
 QUICK_SECONDS = 10.0  # after such an upload, the line has time for more
@@ -22,7 +22,9 @@ STALE_SECONDS = 1.0  # an idle connection that the server has closed fails soone
 
 
 def has_broken_off(error: Exception, seconds: float) -> bool:
-    """Return whether an upload has lost its line. A response, even a rejection, is no break."""
+    """Return whether an upload has lost its line. A rejection is no break."""
+    if isinstance(error, RemoteError):  # after a short outage, the target has given up first
+        return (error.code == "RequestTimeout" or error.status == 408) and seconds > STALE_SECONDS
     if is_timeout(error):  # unless it has hung from its start, and so has wasted nothing
         return seconds > connections.TIMEOUT_SECONDS * HUNG_TIMEOUTS
     if isinstance(error, RetryNowError):

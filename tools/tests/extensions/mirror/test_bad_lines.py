@@ -16,6 +16,7 @@ from support.mirrors import MIB, Answered, error
 from support.servers import wait_until
 from tools.tests.extensions.mirror.portals import PAGES, Portal
 from zs3_tools._remote import connections
+from zs3_tools._remote.remote_errors import RemoteError
 from zs3_tools._remote.remote_server import RemoteServer
 from zs3_tools.extensions._mirror import window
 
@@ -37,6 +38,14 @@ def released():
     event = threading.Event()
     yield event
     event.set()
+
+
+@pytest.fixture
+def skipped(monkeypatch):
+    """A list with the seconds by which the monotonic clock is ahead."""
+    skipped = [0.0]
+    monkeypatch.setattr(time, "monotonic", lambda real=time.monotonic: real() + skipped[0])
+    return skipped
 
 
 def wait_for_mirror(pair):
@@ -224,10 +233,8 @@ def admitted_at_once(uploads, size=MIB, most=16):
     [(10, 50, range(1, 2)), (10, 1, range(2, 3)), (400, 50, range(2, 3)), (400, 1, range(3, 17))],
 )
 def test_a_success_makes_room_if_the_line_is_quick_or_stable(
-    monkeypatch, since_break, seconds, admitted
+    skipped, since_break, seconds, admitted
 ):
-    skipped = [0.0]
-    monkeypatch.setattr(time, "monotonic", lambda real=time.monotonic: real() + skipped[0])
     uploads = window.Window(8 * MIB, after_break=False)
     with contextlib.suppress(OSError), uploads.admitting("photos", MIB):
         raise ConnectionResetError
@@ -237,9 +244,7 @@ def test_a_success_makes_room_if_the_line_is_quick_or_stable(
     wait_until(lambda: admitted_at_once(uploads) in admitted, 3)
 
 
-def test_a_long_outage_after_a_break_does_not_make_the_line_stable(monkeypatch):
-    skipped = [0.0]
-    monkeypatch.setattr(time, "monotonic", lambda real=time.monotonic: real() + skipped[0])
+def test_a_long_outage_after_a_break_does_not_make_the_line_stable(skipped):
     uploads = window.Window(8 * MIB, after_break=True)
     skipped[0] += 600
     uploads.note_outage()
@@ -249,13 +254,28 @@ def test_a_long_outage_after_a_break_does_not_make_the_line_stable(monkeypatch):
 
 
 @pytest.mark.parametrize(("seconds", "admitted"), [(70, range(2, 17)), (200, range(1, 2))])
-def test_a_timeout_is_a_break_only_if_the_upload_had_been_moving(monkeypatch, seconds, admitted):
-    skipped = [0.0]
-    monkeypatch.setattr(time, "monotonic", lambda real=time.monotonic: real() + skipped[0])
+def test_a_timeout_is_a_break_only_if_the_upload_had_been_moving(skipped, seconds, admitted):
     uploads = window.Window(8 * MIB, after_break=False)
     with contextlib.suppress(OSError), uploads.admitting("photos", MIB):
         skipped[0] += seconds
         raise TimeoutError
+    wait_until(lambda: admitted_at_once(uploads) in admitted, 3)
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "seconds", "admitted"),
+    [
+        (400, "RequestTimeout", 30, range(1, 2)),
+        (408, "Request Timeout", 30, range(1, 2)),
+        (408, "Request Timeout", 0, range(2, 17)),  # a proxy has closed an idle connection
+        (503, "SlowDown", 30, range(2, 17)),
+    ],
+)
+def test_it_is_a_break_if_the_target_times_out_first(skipped, status, code, seconds, admitted):
+    uploads = window.Window(8 * MIB, after_break=False)
+    with contextlib.suppress(RemoteError), uploads.admitting("photos", MIB):
+        skipped[0] += seconds
+        raise RemoteError(status, code)
     wait_until(lambda: admitted_at_once(uploads) in admitted, 3)
 
 
