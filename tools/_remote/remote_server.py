@@ -28,7 +28,6 @@ from .connections import Response, connect, new_connection
 from .listings import HISTORY_PAGE_ITEMS
 from .remote_addresses import Admission, Blocks, Call, parse_url
 from .remote_errors import (
-    FAILURES,  # noqa: F401 - copies of an earlier s3_client.py import it from this module
     UNSUPPORTED,
     ConnectTimeoutError,
     ObjectChangedError,
