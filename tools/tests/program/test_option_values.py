@@ -127,7 +127,7 @@ def test_the_server_logs_doubts_but_not_the_variables_that_it_uses(tmp_path):
     assert not any("ignored" in line or "hunter2" in line for line in server.lines)
 
 
-@pytest.mark.parametrize("name", ["bucket", "public-read", "extension", "cors-origin"])
+@pytest.mark.parametrize("name", ["bucket", "public-read", "extension", "cors-origin", "my-secret"])
 def test_a_comment_in_a_list_file_ends_with_its_line(name, tmp_path, monkeypatch):
     (tmp_path / "list").write_text("usage # the first\nwatch  # the second\nmetrics\n")
     monkeypatch.setenv(f"{zs3.variable_of(name)}_FILE", "list")
