@@ -21,11 +21,17 @@ HUNG_TIMEOUTS = 4 / 3  # an upload that hardly moves times out sooner than this
 STALE_SECONDS = 1.0  # an idle connection that the server has closed fails sooner than this
 
 
+def has_target_timed_out(error: Exception) -> bool:
+    """Return whether the target has stopped waiting. A short outage shows in no other way."""
+    if not isinstance(error, RemoteError):
+        return False
+    return error.code == "RequestTimeout" or error.status == 408
+
+
 def has_broken_off(error: Exception, seconds: float) -> bool:
     """Return whether an upload has lost its line. A rejection is no break."""
-    if isinstance(error, RemoteError):  # after a short outage, the target has given up first
-        return (error.code == "RequestTimeout" or error.status == 408) and seconds > STALE_SECONDS
-    if is_timeout(error):  # unless it has hung from its start, and so has wasted nothing
+    if is_timeout(error) or has_target_timed_out(error):
+        # An upload that has hung from its start has wasted nothing.
         return seconds > connections.TIMEOUT_SECONDS * HUNG_TIMEOUTS
     if isinstance(error, RetryNowError):
         return isinstance(error.__cause__, OSError) and seconds > STALE_SECONDS

@@ -253,30 +253,30 @@ def test_a_long_outage_after_a_break_does_not_make_the_line_stable(skipped):
     assert admitted_at_once(uploads) <= 2
 
 
+def window_after(failure, seconds, skipped):
+    """Return a window in which one upload has failed after some seconds."""
+    uploads = window.Window(8 * MIB, after_break=False)
+    with contextlib.suppress(type(failure)), uploads.admitting("photos", MIB):
+        skipped[0] += seconds
+        raise failure
+    return uploads
+
+
 @pytest.mark.parametrize(("seconds", "admitted"), [(70, range(2, 17)), (200, range(1, 2))])
-def test_a_timeout_is_a_break_only_if_the_upload_had_been_moving(skipped, seconds, admitted):
-    uploads = window.Window(8 * MIB, after_break=False)
-    with contextlib.suppress(OSError), uploads.admitting("photos", MIB):
-        skipped[0] += seconds
-        raise TimeoutError
-    wait_until(lambda: admitted_at_once(uploads) in admitted, 3)
-
-
 @pytest.mark.parametrize(
-    ("status", "code", "seconds", "admitted"),
-    [
-        (400, "RequestTimeout", 30, range(1, 2)),
-        (408, "Request Timeout", 30, range(1, 2)),
-        (408, "Request Timeout", 0, range(2, 17)),  # a proxy has closed an idle connection
-        (503, "SlowDown", 30, range(2, 17)),
-    ],
+    "timeout", [TimeoutError(), RemoteError(400, "RequestTimeout"), RemoteError(408, "")], ids=repr
 )
-def test_it_is_a_break_if_the_target_times_out_first(skipped, status, code, seconds, admitted):
-    uploads = window.Window(8 * MIB, after_break=False)
-    with contextlib.suppress(RemoteError), uploads.admitting("photos", MIB):
-        skipped[0] += seconds
-        raise RemoteError(status, code)
+def test_a_timeout_is_a_break_only_if_the_upload_had_been_moving(
+    skipped, timeout, seconds, admitted
+):
+    uploads = window_after(timeout, seconds, skipped)
     wait_until(lambda: admitted_at_once(uploads) in admitted, 3)
+
+
+@pytest.mark.parametrize(("status", "code"), [(400, "BadDigest"), (503, "SlowDown")])
+def test_a_late_rejection_is_no_break(skipped, status, code):
+    uploads = window_after(RemoteError(status, code), 200, skipped)
+    wait_until(lambda: admitted_at_once(uploads) > 1, 3)
 
 
 def test_uploads_that_hang_in_one_bucket_hold_up_no_other_bucket(pair, proxy, released):
