@@ -284,12 +284,14 @@ class Uploader:
 
         A probe that fails is repeated at each retry, so it reuses what it could not delete."""
         key = self._left_probes.get(bucket, "")
-        if probe := key and self.client.head(bucket, key):
+        probe = None
+        with tolerating(403):  # the credentials may not learn that a key is missing
+            probe = self.client.head(bucket, key) if key else None
+        if probe:
             version = probe.headers.get(VERSION_ID, "")
         else:
-            key = new_probe_key()
+            key = self._left_probes[bucket] = new_probe_key()  # a failed upload may still arrive
             version = self.client.request("PUT", bucket, key).headers.get(VERSION_ID, "")
-            self._left_probes[bucket] = key
         may_hide = False  # after a failure, or each retry would add a version and a delete marker
         try:
             yield key

@@ -277,6 +277,31 @@ def test_a_probe_needs_no_permission_to_see_that_a_key_is_missing(site, provider
     assert shown(site.there, "k")[3] == []
 
 
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_a_probe_whose_upload_fails_is_neither_left_behind_nor_waited_for(
+    site, provider, is_stored
+):
+    def answer(asked):
+        if is_failing and asked.method == "PUT" and "probe" in asked.target:
+            if is_stored:
+                provider.forward(asked)
+            return error(504, "Timeout")
+        answered = provider.forward(asked)
+        is_hidden = asked.method != "PUT" and "probe" in asked.target and answered.status == 404
+        return error(403, "AccessDenied") if is_hidden else answered
+
+    provider.answer = failing_on_empty_tag_sets(answer)
+    is_failing = False
+    site.here.put("k", b"1", x_amz_tagging="t=1").ok()
+    tag(site.here, "k", "2").ok()
+    is_failing = True
+    site.here.on_key("DELETE", "k", "tagging").ok()
+    site.wait(61)
+    is_failing = False
+    site.wait(61)
+    assert shown(site.there, "k")[3] == [] and site.there.keys() == ["k"]
+
+
 def test_a_cached_response_about_one_probe_does_not_decide_the_next(site, provider):
     cache = {}
 
