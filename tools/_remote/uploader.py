@@ -133,6 +133,7 @@ class Uploader:
         self._understood: set[tuple[str, Probe]] = set()
         self._mistaken: set[tuple[str, Probe]] = set()
         self._left_probes: dict[str, str] = {}  # by bucket, the key of an undeleted empty probe
+        self._unconfirmed_probes: dict[str, str] = {}  # likewise: a failed upload may have arrived
         # By bucket. It keeps all threads from creating or probing the same bucket at once.
         self._bucket_locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
         self._unfinished: dict[tuple[str, str], Unfinished] = {}  # by bucket and key
@@ -284,14 +285,12 @@ class Uploader:
 
         A probe that fails is repeated at each retry, so it reuses what it could not delete."""
         key = self._left_probes.get(bucket, "")
-        probe = None
-        with tolerating(403):  # the credentials may not learn that a key is missing
-            probe = self.client.head(bucket, key) if key else None
-        if probe:
+        if probe := key and self.client.head(bucket, key):
             version = probe.headers.get(VERSION_ID, "")
         else:
-            key = self._left_probes[bucket] = new_probe_key()  # a failed upload may still arrive
+            key = self._unconfirmed_probes.setdefault(bucket, new_probe_key())
             version = self.client.request("PUT", bucket, key).headers.get(VERSION_ID, "")
+            self._left_probes[bucket] = self._unconfirmed_probes.pop(bucket)
         may_hide = False  # after a failure, or each retry would add a version and a delete marker
         try:
             yield key

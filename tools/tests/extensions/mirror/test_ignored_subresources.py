@@ -244,6 +244,14 @@ def left_probe(site, provider):
     return probe
 
 
+@pytest.mark.parametrize("refusal", [error(400, "BadRequest"), error(403, "AccessDenied")])
+def test_a_failed_look_at_a_left_probe_adds_no_other_probe(site, provider, left_probe, refusal):
+    answer = provider.answer
+    provider.answer = lambda asked: refusal if left_probe in asked.target else answer(asked)
+    site.wait(61)
+    assert site.there.keys() == ["k", left_probe]
+
+
 @pytest.mark.usefixtures("left_probe")
 def test_a_refused_deletion_does_not_hide_why_the_probe_failed(site):
     assert "InternalError" in site.problems() and "AccessDenied" not in site.problems()
