@@ -21,16 +21,17 @@ HUNG_TIMEOUTS = 4 / 3  # an upload that hardly moves times out sooner than this
 STALE_SECONDS = 1.0  # an idle connection that the server has closed fails sooner than this
 
 
-def has_timed_out(error: Exception) -> bool:
-    """Return whether either side has stopped waiting. In a short outage, only the target does."""
-    if isinstance(error, RemoteError):
-        return error.code == "RequestTimeout" or error.status == 408
-    return is_timeout(error)
+def has_target_timed_out(error: Exception) -> bool:
+    """Return whether the target has stopped waiting. A short outage shows in no other way."""
+    if not isinstance(error, RemoteError):
+        return False
+    return error.code == "RequestTimeout" or error.status == 408
 
 
 def has_broken_off(error: Exception, seconds: float) -> bool:
     """Return whether an upload has lost its line. A rejection is no break."""
-    if has_timed_out(error):  # unless it has hung from its start, and so has wasted nothing
+    if is_timeout(error) or has_target_timed_out(error):
+        # An upload that has hung from its start has wasted nothing.
         return seconds > connections.TIMEOUT_SECONDS * HUNG_TIMEOUTS
     if isinstance(error, RetryNowError):
         return isinstance(error.__cause__, OSError) and seconds > STALE_SECONDS
@@ -68,9 +69,8 @@ class Window:
         try:
             yield
         except Exception as error:
-            is_break = has_broken_off(error, time.monotonic() - began)
-            if is_break or has_timed_out(error):  # it may have begun just before an outage
-                self._narrow(size, is_break)
+            if has_broken_off(error, time.monotonic() - began):
+                self._narrow(size)
             raise
         else:
             self._widen(size, time.monotonic() - began)
@@ -107,12 +107,11 @@ class Window:
             self._running.append(Upload(bucket, size))
             self._lock.notify_all()
 
-    def _narrow(self, size: int, is_break: bool) -> None:
-        """Take a failed upload's place away. If the line has failed, the others will follow."""
+    def _narrow(self, size: int) -> None:
+        """Take a broken upload's place away. If the line has failed, the others will follow."""
         with self._lock:
             self._limit = min(self._limit, self._running_bytes()) - size
-            if is_break:
-                self.broken_at = time.monotonic()
+            self.broken_at = time.monotonic()
 
     def _widen(self, size: int, seconds: float) -> None:
         """Make room for one more upload if the line is quick or stable, and for all if both."""

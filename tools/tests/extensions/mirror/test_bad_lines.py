@@ -262,7 +262,7 @@ def window_after(failure, seconds, skipped):
     return uploads
 
 
-@pytest.mark.parametrize(("seconds", "admitted"), [(70, range(3, 17)), (200, range(2, 3))])
+@pytest.mark.parametrize(("seconds", "admitted"), [(70, range(2, 17)), (200, range(1, 2))])
 @pytest.mark.parametrize(
     "timeout", [TimeoutError(), RemoteError(400, "RequestTimeout"), RemoteError(408, "")], ids=repr
 )
@@ -270,24 +270,7 @@ def test_a_timeout_is_a_break_only_if_the_upload_had_been_moving(
     skipped, timeout, seconds, admitted
 ):
     uploads = window_after(timeout, seconds, skipped)
-    with uploads.admitting("photos", MIB):
-        skipped[0] += 1
     wait_until(lambda: admitted_at_once(uploads) in admitted, 3)
-
-
-@pytest.mark.parametrize("order", sorted(set(itertools.permutations(["old", "old", "new", "new"]))))
-def test_uploads_that_began_just_before_an_outage_lose_their_places_too(skipped, order):
-    uploads = window.Window(8 * MIB, after_break=False)
-    running = {"old": [], "new": []}
-    for age, seconds in ("old", 100), ("new", 70):
-        for _ in range(2):
-            running[age].append(contextlib.ExitStack())
-            running[age][-1].enter_context(uploads.admitting("photos", MIB))
-        skipped[0] += seconds
-    for age in order:
-        with contextlib.suppress(TimeoutError), running[age].pop():
-            raise TimeoutError
-    assert admitted_at_once(uploads) == 1
 
 
 @pytest.mark.parametrize(("status", "code"), [(400, "BadDigest"), (503, "SlowDown")])
@@ -309,6 +292,26 @@ def test_uploads_that_hang_in_one_bucket_hold_up_no_other_bucket(pair, proxy, re
     pair.here.bucket = "other"
     pair.here.put("k", CLIP).ok()
     wait_until((pair.folder / "second/other/k").exists)
+
+
+@pytest.mark.slow
+def test_uploads_that_keep_timing_out_in_one_bucket_hold_up_no_other_bucket(pair, proxy, released):
+    """If they lost their places in the window, all threads would wait for one of them."""
+
+    def answer(asked):
+        if asked.body and bucket_of(asked) == "photos":
+            hung.append(asked)
+            released.wait(60)
+        return proxy.forward(asked)
+
+    record_clips(pair, 20)
+    hung = []
+    proxy.answer = answer
+    pair.start_first("--bucket=other", url=proxy.url, TIMEOUT_SECONDS=2, HUNG_TIMEOUTS=10)
+    wait_until(lambda: len(hung) > 16)
+    pair.here.bucket = "other"
+    pair.here.put("k").ok()
+    wait_until((pair.folder / "second/other/k").exists, 15)
 
 
 # --- A resync during outages ---
