@@ -16,6 +16,7 @@ GOOD_LINE = Line(delay_seconds=0.05, bits_per_second=100e6)  # a round trip take
 SLOW_LINE = Line(delay_seconds=0.05, bits_per_second=512e3)
 UP_SECONDS = 180
 DOWN_SECONDS = 70  # about as long as the mirror and its target wait, so either may give up first
+YOUNG_SECONDS = 22  # if the line fails so soon after an upload's start, the mirror sees no break
 CLIP_BYTES = 3_000_000
 CATCH_UP_SECONDS = 150
 
@@ -56,6 +57,13 @@ class Mirror:
         """Count the target's objects, without using the line."""
         return sum(1 for _ in self.target.data_dir.glob("clips/camera/*.mp4"))
 
+    def wait_for_pause(self, seconds: float) -> None:
+        """Wait until no object has arrived for this long."""
+        before = None
+        while (count := self.arrived()) != before:
+            before = count
+            time.sleep(seconds)
+
     def seconds_to_send(self, count: int, size: int) -> float:
         """Return the time from the first upload until the mirror has caught up."""
         began = time.monotonic()
@@ -78,7 +86,8 @@ def intermittent_line(options: Options) -> Iterator[Verdict]:
     for _ in range(options.periods):
         time.sleep(DOWN_SECONDS)
         network.change(device, is_up=True)
-        time.sleep(UP_SECONDS)
+        time.sleep(UP_SECONDS - YOUNG_SECONDS)
+        mirror.wait_for_pause(YOUNG_SECONDS)  # each arrival lets new uploads begin
         network.change(device, is_up=False)
         arrivals.append(mirror.arrived())
     sent_bytes = network.sent_bytes()[device.number] - before
