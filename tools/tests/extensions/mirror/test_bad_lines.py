@@ -228,6 +228,15 @@ def admitted_at_once(uploads, size=MIB, most=16):
     return count
 
 
+def window_after(failure, seconds, skipped):
+    """Return a window in which one upload has failed after some seconds."""
+    uploads = window.Window(8 * MIB, after_break=False)
+    with contextlib.suppress(type(failure)), uploads.admitting("photos", MIB):
+        skipped[0] += seconds
+        raise failure
+    return uploads
+
+
 @pytest.mark.parametrize(
     ("since_break", "seconds", "admitted"),
     [(10, 50, range(1, 2)), (10, 1, range(2, 3)), (400, 50, range(2, 3)), (400, 1, range(3, 17))],
@@ -235,9 +244,7 @@ def admitted_at_once(uploads, size=MIB, most=16):
 def test_a_success_makes_room_if_the_line_is_quick_or_stable(
     skipped, since_break, seconds, admitted
 ):
-    uploads = window.Window(8 * MIB, after_break=False)
-    with contextlib.suppress(OSError), uploads.admitting("photos", MIB):
-        raise ConnectionResetError
+    uploads = window_after(ConnectionResetError(), 0, skipped)
     skipped[0] += since_break
     with uploads.admitting("photos", MIB):
         skipped[0] += seconds
@@ -251,15 +258,6 @@ def test_a_long_outage_after_a_break_does_not_make_the_line_stable(skipped):
     with uploads.admitting("photos", MIB):
         skipped[0] += 1
     assert admitted_at_once(uploads) <= 2
-
-
-def window_after(failure, seconds, skipped):
-    """Return a window in which one upload has failed after some seconds."""
-    uploads = window.Window(8 * MIB, after_break=False)
-    with contextlib.suppress(type(failure)), uploads.admitting("photos", MIB):
-        skipped[0] += seconds
-        raise failure
-    return uploads
 
 
 @pytest.mark.parametrize(("seconds", "admitted"), [(70, range(2, 17)), (200, range(1, 2))])

@@ -38,6 +38,17 @@ def ignoring(provider, *requests, drops_tags=False):
     return answer
 
 
+def hiding_missing_probes(provider):
+    """Return an `answer` that responds with 403 instead of saying that a probe is missing."""
+
+    def answer(asked):
+        answered = provider.forward(asked)
+        is_hidden = asked.method != "PUT" and "probe" in asked.target and answered.status == 404
+        return error(403, "AccessDenied") if is_hidden else answered
+
+    return answer
+
+
 def failing_on_empty_tag_sets(otherwise):
     """Return an `answer` that responds to an empty TagSet with 500, as moto does."""
 
@@ -274,12 +285,7 @@ def test_another_client_does_not_touch_the_mirrors_probe(site, provider, left_pr
 
 
 def test_a_probe_needs_no_permission_to_see_that_a_key_is_missing(site, provider):
-    def answer(asked):
-        answered = provider.forward(asked)
-        is_hidden = asked.method != "PUT" and "probe" in asked.target and answered.status == 404
-        return error(403, "AccessDenied") if is_hidden else answered
-
-    provider.answer = failing_on_empty_tag_sets(answer)
+    provider.answer = failing_on_empty_tag_sets(hiding_missing_probes(provider))
     site.here.put("k", b"1", x_amz_tagging="t=1").ok()
     site.here.on_key("DELETE", "k", "tagging").ok()
     assert shown(site.there, "k")[3] == []
@@ -294,9 +300,7 @@ def test_a_probe_whose_upload_fails_is_neither_left_behind_nor_waited_for(
             if is_stored:
                 provider.forward(asked)
             return error(504, "Timeout")
-        answered = provider.forward(asked)
-        is_hidden = asked.method != "PUT" and "probe" in asked.target and answered.status == 404
-        return error(403, "AccessDenied") if is_hidden else answered
+        return hiding_missing_probes(provider)(asked)
 
     provider.answer = failing_on_empty_tag_sets(answer)
     is_failing = False
